@@ -9,7 +9,7 @@
 //!    are wrong, and a quorum may need it. In a tie all go on, and the leader tells.
 //!
 //! No sign is ever overwritten, so that no cache of a mount shows an old one; the one before the newest stays for who
-//! hears late. A version without signs, and who never could put one, tell 0 and count for neither side.
+//! hears late. A version without signs, and who never could put one, tell 0 and soon count for neither side.
 //! A copy that is kept up to date in both directions passes for one store.
 
 use std::collections::BTreeMap;
@@ -28,11 +28,16 @@ const FOLDER: &str = "signs";
 /// For how long a sign serves while nobody starts. Writes cost money.
 const RENEWED_AFTER: Duration = Duration::from_secs(300);
 
+/// Looks for which a peer that has started may be without a sign, until what was found of it is forgotten.
+const UNSIGNED_LOOKS_MAX: u32 = 3;
+
 /// What one coordinator has put and found.
 #[derive(Debug, Default)]
 pub(crate) struct Signs {
     /// Of each peer, the last sign that was looked for, and whether it was there.
     found: BTreeMap<u64, (u64, bool)>,
+    /// For how many looks each has told none.
+    unsigned: BTreeMap<u64, u32>,
     /// For which incarnations its own was put, and when.
     put: Option<(u64, Instant)>,
     /// One that could not be put yet. The origin tells of that write until the same is made.
@@ -43,18 +48,30 @@ impl Signs {
     /// Puts a new sign where that is due, looks for those of the others, and notes in `peers` whether this one is apart.
     /// What fails is tried again by the next look; the origin itself tells of it.
     pub(crate) async fn look(&mut self, origin: &Origin, peers: &Peers, membership: &Membership) {
+        let errors = peers.origin_errors();
+        // A mount may have been mended, and the signs lie in what was there before.
+        if peers.apart.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
+            let own = name(peers.own_sign.load(Ordering::Relaxed));
+            if let Ok(None) = origin.object(&[FOLDER, &peers.me().storage_id, &own]).await {
+                self.put = None;
+            }
+        }
         if let Err(error) = self.renew(origin, peers).await {
             tracing::debug!(%error, "no sign is left in the object store");
         }
+        let unsigned = std::mem::take(&mut self.unsigned);
         for (peer, (storage_id, sign)) in peers.signs() {
-            if self.found.get(&peer) != Some(&(sign, true))
+            if sign == 0 {
+                self.unsigned
+                    .insert(peer, unsigned.get(&peer).map_or(1, |it| it.saturating_add(1)));
+            } else if self.found.get(&peer) != Some(&(sign, true))
                 && let Ok(found) = origin.object(&[FOLDER, &storage_id, &name(sign)]).await
             {
                 self.found.insert(peer, (sign, found.is_some()));
             }
         }
-        self.found.retain(|peer, _| membership.contains(*peer));
-        let errors = peers.origin_errors();
+        let has_none = |peer| self.unsigned.get(&peer).is_some_and(|it| *it > UNSIGNED_LOOKS_MAX);
+        self.found.retain(|peer, _| membership.contains(*peer) && !has_none(*peer));
         let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
         *peers.apart.lock() = self.apart(peers.me().id, &membership.voters, is_well);
     }

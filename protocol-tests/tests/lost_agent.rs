@@ -200,9 +200,9 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     assert_eq!(farm.leader(), 1);
     farm.start_coordinator(2);
 
-    farm.terminate(0);
-    farm.origin = origin;
-    farm.start_coordinator(0);
+    // It is mended while it runs, as by another mount.
+    std::fs::rename(&farm.origin, origin.with_file_name("gone")).unwrap();
+    std::os::unix::fs::symlink(&origin, &farm.origin).unwrap();
     wait_for("all to be well", || status(&farm).contains("all is well"));
 }
 

@@ -162,12 +162,13 @@ impl Gate {
     }
 }
 
-/// The services that need the object store.
-const OF_BLOBS: [&str; 2] = ["/build.bazel.remote.", "/google.bytestream."];
+/// What needs the object store.
+const OF_BLOBS: [&str; 3] =
+    ["/build.bazel.remote.", "/google.bytestream.", "/steading.v1.Pipelines/Submit"];
 
 /// Their methods that write to it, or come before one that does.
-const WRITING: [&str; 4] =
-    ["/FindMissingBlobs", "/BatchUpdateBlobs", "/Write", "/UpdateActionResult"];
+const WRITING: [&str; 5] =
+    ["/Submit", "/FindMissingBlobs", "/BatchUpdateBlobs", "/Write", "/UpdateActionResult"];
 
 /// What a member may still call whose certificate is over.
 const RENEWS: &str = "/steading.v1.Join/Renew";

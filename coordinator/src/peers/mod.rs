@@ -228,11 +228,11 @@ impl Peers {
         self.of_those_heard(|link| Some(link.origin_error.lock().clone()))
     }
 
-    /// What the directory of each peer that answers is called, and the sign that it has left.
+    /// What the directory of each peer that answers is called, and the sign that it has left, or 0.
     pub(crate) fn signs(&self) -> BTreeMap<u64, (String, u64)> {
         self.of_those_heard(|link| {
             let Signed { storage_id, sign, .. } = link.signed.lock().clone();
-            (sign != 0 && !storage_id.is_empty()).then_some((storage_id, sign))
+            (!storage_id.is_empty()).then_some((storage_id, sign))
         })
     }
 
