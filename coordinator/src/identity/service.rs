@@ -84,7 +84,7 @@ impl Identities for IdentitiesService {
     }
 
     async fn deny(&self, request: Request<v1::DenyRequest>) -> Answer<v1::DenyResponse> {
-        let by = auth::principal(&request)?;
+        let (by, caller) = (auth::principal(&request)?, auth::caller(&request)?);
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
         let unknown = || {
             refused(format!("there is no `{subject}`: `stead cluster status` has their numbers"))
@@ -94,6 +94,12 @@ impl Identities for IdentitiesService {
         if !force {
             self.replica.read_barrier().await?;
             self.check_denial(&subject, &certified)?;
+            if key == steading_core::subject(caller.role, &caller.id) {
+                return Err(refused(format!(
+                    "`{subject}` is you, and could not take it back: say --force if that is meant. `stead allow` is \
+                     then for another admin, or on a coordinator's machine with `--coordinator unix:DIR/admin.sock`"
+                )));
+            }
         }
         tracing::info!(subject, %by, reason, "member denied");
         self.replica.propose(Proposal::Deny { subject: key, reason, by }).await?;

@@ -11,9 +11,12 @@ use crate::exit::Failure;
 ///
 /// [`Failure::Usage`] for any other text.
 pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Failure> {
-    let wrong = || Failure::usage(format!("`{text}` is no duration\n  hint: write {examples}"));
-    let seconds = duration_s(text).filter(|seconds| *seconds >= least_s).ok_or_else(wrong)?;
-    Ok(seconds.saturating_mul(1_000))
+    let what = match duration_s(text) {
+        Some(seconds) if seconds >= least_s => return Ok(seconds.saturating_mul(1_000)),
+        Some(_) => format!("is less than {least_s}s"),
+        None => "is no duration".to_owned(),
+    };
+    Err(Failure::usage(format!("`{text}` {what}\n  hint: write {examples}")))
 }
 
 /// Reads what a file holds. `shown`: what messages call that.

@@ -206,7 +206,14 @@ pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
     let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
     gone(what, all.denials.iter().any(is_meant), allowed.await)?;
-    out::done(args.json, &args.subject, "allowed", format!("{} is allowed again", args.subject))
+    let is_agent = args.subject.rsplit('/').nth(1) == Some("agent");
+    let next = if is_agent { "; start it again if it has ended" } else { "" };
+    out::done(
+        args.json,
+        &args.subject,
+        "allowed",
+        format!("{} is allowed again{next}", args.subject),
+    )
 }
 
 fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {

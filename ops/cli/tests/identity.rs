@@ -86,7 +86,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     drop(first);
     place.run(&["deny", "agent/a", "--context", "admin.json"]).ended(0);
     place.run(&named).ended(2).said("access was revoked");
-    place.run(&["allow", "agent/a", "--context", "admin.json"]).ended(0);
+    place.run(&["allow", "agent/a", "--context", "admin.json"]).ended(0).said("start it again");
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
 
@@ -166,6 +166,7 @@ fn a_denied_admin_does_not_come_back_by_a_token_of_her_own() {
     login(&farm.token(&["--role", "admin"]), "eve").ended(0);
     let kept = place.run(&["token", "create", "--role", "admin", "--context", "eve"]).ended(0).out;
     place.run(&["token", "list", "--context", "eve"]).ended(0).said("admin:eve");
+    place.run(&["deny", "admin/eve", "--context", "eve"]).ended(2).said("is you");
     place.run(&["deny", "admin/eve", "--coordinator", &farm.socket]).ended(0);
     login(kept.trim(), "other").ended(2).said("the admin who made this token was denied");
     place.run(&["allow", "admin/eve", "--coordinator", &farm.socket]).ended(0);

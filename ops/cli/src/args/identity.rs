@@ -112,7 +112,7 @@ pub struct Deny {
     /// Why, for those who read it later
     #[arg(long, default_value = "")]
     pub reason: String,
-    /// Also a name that nobody has, or a coordinator that votes
+    /// Also a name that nobody has, a coordinator that votes, or yourself
     #[arg(long)]
     pub force: bool,
     /// Show who is denied, and why
