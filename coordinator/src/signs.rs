@@ -9,7 +9,7 @@
 //!    are wrong, and a quorum may need it. In a tie all go on, and the leader tells.
 //!
 //! No sign is ever overwritten, so that no cache of a mount shows an old one; the one before the newest stays for who
-//! hears late. A version without signs, and who never could put one, tell 0 and soon count for neither side.
+//! hears late. A version without signs tells 0, and soon counts for neither side.
 //! A copy that is kept up to date in both directions passes for one store.
 
 use std::collections::BTreeMap;
@@ -49,6 +49,7 @@ impl Signs {
     /// What fails is tried again by the next look; the origin itself tells of it.
     pub(crate) async fn look(&mut self, origin: &Origin, peers: &Peers, membership: &Membership) {
         let errors = peers.origin_errors();
+        let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
         // A mount may have been mended, and the signs lie in what was there before.
         if peers.apart.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
             let own = name(peers.own_sign.load(Ordering::Relaxed));
@@ -62,6 +63,10 @@ impl Signs {
         let unsigned = std::mem::take(&mut self.unsigned);
         for (peer, (storage_id, sign)) in peers.signs() {
             if sign == 0 {
+                // That it cannot write does not say that it has moved.
+                if !is_well(peer) {
+                    continue;
+                }
                 self.unsigned
                     .insert(peer, unsigned.get(&peer).map_or(1, |it| it.saturating_add(1)));
             } else if self.found.get(&peer) != Some(&(sign, true))
@@ -72,7 +77,6 @@ impl Signs {
         }
         let has_none = |peer| self.unsigned.get(&peer).is_some_and(|it| *it > UNSIGNED_LOOKS_MAX);
         self.found.retain(|peer, _| membership.contains(*peer) && !has_none(*peer));
-        let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
         *peers.apart.lock() = self.apart(peers.me().id, &membership.voters, is_well);
     }
 
