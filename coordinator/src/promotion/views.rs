@@ -249,6 +249,7 @@ impl View<'_> {
             subject: state.subject_of(project, it).to_owned(),
             run_id: state.job(it.job).map_or(0, |it| it.run.counter()),
             job_id: it.job.counter(),
+            job_name: state.job(it.job).map(|it| it.definition.name.clone()).unwrap_or_default(),
             commit: deploy.source.commit.clone(),
             title: deploy.source.title.clone(),
             release: own.map(|own| release(state, project, (it.release, own))),

@@ -130,6 +130,11 @@ fn approve_until_it_ends(shop: &Shop, project: &str, run: &str) -> usize {
         let all = shop.say("ada", &format!("environment list --json --project {project}"));
         let all = Vec::from_iter(all.lines().map(|it| serde_json::from_str::<Value>(it).unwrap()));
         for request in all.iter().flat_map(|it| it["requests"].as_array().unwrap()) {
+            assert_ne!(
+                request["job_name"].as_str().unwrap(),
+                "",
+                "who approves is told of which job"
+            );
             let (has, needs) = (
                 request["approved_by"].as_array().unwrap().len(),
                 request["approvals_needed"].as_u64().unwrap() as usize,

@@ -106,7 +106,7 @@ fn request(project: &str, it: &v1::DeployRequest) -> Markup {
             p {
                 (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (it.kind) " "
                 @if let Some(release) = &it.release { strong { (release.name) } " · " bdi { (release.title) } } @else { bdi { (it.title) } }
-                @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
+                @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } " " bdi { (it.job_name) } }
             }
             @if let Some(release) = &it.release { (facts(release)) }
             @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "its job is of commit " code { (it.commit) } } } }

@@ -289,12 +289,33 @@ impl<'a> Lens<'a> {
                         aria-current=[(*key == middle.job.key).then_some("true")] {
                         title { (name) ": " (sign.looks().2) }
                         rect x=(x) y=(y) width=(BOX.0) height=(BOX.1) rx="6" {}
-                        text x=(x + 8) y=(y + 20) { tspan.(sign.looks().1) { (sign.looks().0) } " " @let is_cut = name.chars().count() > NAME_CHARS; (name.chars().take(NAME_CHARS - usize::from(is_cut)).collect::<String>()) @if is_cut { "…" } }
+                        text x=(x + 8) y=(y + 20) { tspan.(sign.looks().1) { (sign.looks().0) } " " (short(&name)) }
                     }
                 }
             } }
             @let others = self.all.needs.iter().filter(|it| !places.contains_key(&*it.key)).count();
             @if others > 0 { p.quiet { (others) " other key(s) of the pipeline are not drawn" @if left_out > 0 { ", " (left_out) " of them as near as these" } ". Select a job to see what is around it." } }
         }
+    }
+}
+
+/// For a box of the graph. Jobs that one calls differ at their ends.
+fn short(key: &str) -> String {
+    let chars = Vec::from_iter(key.chars());
+    if chars.len() <= NAME_CHARS {
+        return key.to_owned();
+    }
+    let last = if key.contains('/') { NAME_CHARS * 2 / 3 } else { 0 };
+    String::from_iter(
+        [&chars[..NAME_CHARS - 1 - last], &['…'], &chars[chars.len() - last..]].concat(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn boxes_of_called_jobs_keep_what_tells_them_apart() {
+        let keys = ["integration-tests:1/unit", "integration-tests-of-all", "call/unit"];
+        assert_eq!(keys.map(super::short), ["integ…ests:1/unit", "integration-test…", "call/unit"]);
     }
 }

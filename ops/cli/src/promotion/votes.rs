@@ -180,6 +180,7 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
     let mut say = |name: &str, text: &str| {
         lines.extend((!text.trim().is_empty()).then(|| format!("  {name:9} {text}")))
     };
+    say("job", &it.job_name);
     if let Some(release) = &it.release {
         let v1::Release { name, trust, run_id, image, .. } = release;
         say("release", &format!("{name}, {trust}, of run-{run_id} {image}"));
