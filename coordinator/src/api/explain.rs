@@ -7,7 +7,7 @@ use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
-use steading_pipeline::is_of;
+use steading_pipeline::{is_meant, is_of};
 use steading_proto::v1;
 
 use super::convert::{UNRECORDED, followed};
@@ -146,15 +146,8 @@ pub(super) fn explain(
         (waits.connected(state), waits.declined(), waits.growing());
     let mut explainer = Explainer::new(state, &connected).declined(&declined);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
-        let is_called =
-            key.contains('/') && name.strip_prefix(named).is_some_and(|it| it.starts_with(" / "));
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
-        named.is_empty()
-            || key.eq_ignore_ascii_case(named)
-            || is_of(key, named)
-            || name == named
-            || is_called
-            || is_id
+        named.is_empty() || is_id || is_meant(named, key, name)
     };
     let jobs = state
         .jobs_of(run)

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use steading_core::{Job, Project, Run, State};
 use steading_model::{Conclusion, Digest, RunId, Trust};
 use steading_pipeline::job::TestCase;
-use steading_pipeline::outermost;
+use steading_pipeline::of_any_leg;
 use steading_proto::v1;
 use tonic::Status;
 
@@ -122,14 +122,15 @@ impl Insights {
                 && it.definition.trust() != Trust::Foreign
                 && it.cancel.is_none()
         };
-        let (key, mut found, mut runs, mut bytes) = (of_any_leg(job), Vec::new(), 0, 0_u64);
+        let (key, mut found, mut runs, mut bytes) =
+            (of_any_leg(&job.definition.key), Vec::new(), 0, 0_u64);
         for run in runs_of(state, own.request.project.as_str(), u64::MAX)
             .filter(|it| it.has_ended())
             .filter(is_alike)
             .take(HISTORY_MAX)
         {
             let (ended, before) =
-                (self.ended(state, run, |it| of_any_leg(it) == key)?, found.len());
+                (self.ended(state, run, |it| of_any_leg(&it.definition.key) == key)?, found.len());
             for digest in ended.iter().filter(|it| it.is_last()).filter_map(list_of) {
                 bytes = bytes.saturating_add(digest.size);
                 found.extend((bytes <= RECORDED_BYTES_MAX).then(|| digest.to_string()));
@@ -220,11 +221,6 @@ fn ended_as(job: &Job, conclusion: Conclusion) -> bool {
     job.outcome().is_some_and(|it| it.conclusion == conclusion)
 }
 
-/// Its key without the numbers of its callers' legs: `call/test` of `call:2/test`.
-fn of_any_leg(job: &Job) -> String {
-    Vec::from_iter(job.definition.key.split('/').map(outermost)).join("/")
-}
-
 fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
     let (mut tests, mut newest) = (HashMap::<_, Vec<Seen<'_>>>::new(), BTreeMap::new());
     for of in history.iter().rev() {
@@ -254,8 +250,10 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                 |job| ended_as(job, Conclusion::Success) || ended_as(job, Conclusion::Skipped);
             !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
         });
-        let jobs =
-            of.attempts.iter().map(|(it, _)| (it.job.id, Arc::<str>::from(of_any_leg(it.job))));
+        let jobs = of
+            .attempts
+            .iter()
+            .map(|(it, _)| (it.job.id, Arc::<str>::from(of_any_leg(&it.job.definition.key))));
         let jobs = BTreeMap::from_iter(jobs);
         for ((job, suite, name), seen) in legs {
             let job = Arc::clone(&jobs[&job]);

@@ -18,7 +18,7 @@ use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
-use crate::reach::{Reach, is_called, jobs, run_before};
+use crate::reach::{Reach, jobs, run_before};
 use crate::screen::Harmless;
 use crate::screen::render::called;
 use crate::services::Pipelines;
@@ -111,7 +111,10 @@ async fn print_run(
         }
         let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
         // Who calls a workflow gets more jobs as those of it end.
-        let is_call = wanted.iter().any(|job| named.is_some_and(|it| is_called(job, it)));
+        let is_called = |job: &&v1::Job| {
+            job.key.contains('/') && named.is_some_and(|it| it != job.key && it != job.name)
+        };
+        let is_call = wanted.iter().any(is_called);
         let may_grow =
             may_grow && (named.is_none() || wanted.is_empty() || !waiting.is_empty() || is_call);
         for job in &new {

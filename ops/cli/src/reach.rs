@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::job::JobResult;
-use steading_pipeline::{Alone, is_of};
+use steading_pipeline::{Alone, is_meant};
 use steading_proto::v1;
 
 use crate::args::Coordinated;
@@ -330,19 +330,14 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     };
     let candidates = [
         by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
-        by(&|job| job.name == named || job.key == named || is_called(job, named)),
+        by(&|job| is_meant(named, &job.key, &job.name)),
+        // The legs of a matrix.
+        by(&|job| job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" ("))),
     ];
     candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
         let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
         Failure::usage(format!("the run has no job `{named}`; it has: {}", names.join(", ")))
     })
-}
-
-/// Whether a job of this key or name calls it.
-pub fn is_called(job: &v1::Job, named: &str) -> bool {
-    job.key != named && is_of(&job.key, named)
-        || job.key.contains('/')
-            && job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" / "))
 }
 
 /// The farm that took a run of the project after its last `stead run`, whose agent writes there too.
@@ -381,6 +376,7 @@ mod tests {
         check(Some("build"), "1");
         check(Some("call"), "4");
         check(Some("call (x)"), "4");
+        check(Some("CALL/t"), "4");
         check(None, "1 2 3 4");
         for lacking in ["cal", "job-9"] {
             let has = "build, test (a), test (b), call (x) / t";
