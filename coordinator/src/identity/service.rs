@@ -94,7 +94,10 @@ impl Identities for IdentitiesService {
         if !force {
             self.replica.read_barrier().await?;
             self.check_denial(&subject, &certified)?;
-            if key == steading_core::subject(caller.role, &caller.id) {
+            let serial = caller.certified.as_ref().map(|it| serial_subject(&it.serial));
+            if key == steading_core::subject(caller.role, &caller.id)
+                || serial.as_ref() == Some(&key)
+            {
                 return Err(refused(format!(
                     "`{subject}` is you, and could not take it back: say --force if that is meant. `stead allow` is \
                      then for another admin, or on a coordinator's machine with `--coordinator unix:DIR/admin.sock`"

@@ -94,8 +94,9 @@ pub(crate) async fn search(
                         json!({"run": format!("run-{run_id}"), "job": it.job, "step": it.step, "ref": it.r#ref, "line": it.line, "text": it.text, "next": next}),
                     )?,
                     false => out::line(format_args!(
-                        "run-{run_id}  {}  {}:{}  {}",
+                        "run-{run_id}  {}{}  {}:{}  {}",
                         clean(&it.job),
+                        if attempt > 1 { format!(" (attempt {attempt})") } else { String::new() },
                         clean(steading_model::limits::head(&it.step, 30)),
                         it.line,
                         plain(&it.text)

@@ -1,5 +1,6 @@
 //! `--job` and `--event`: which pipeline is meant.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use steading_pipeline::{Pipeline, did_you_mean};
@@ -23,9 +24,11 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
             && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
     });
     let mut have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
-    // A project may keep the same for two forges: the first folder decides.
-    let first = have.first().and_then(|it| Some(it.file.parent()?.to_owned()));
-    have.retain(|it| it.file.parent() == first.as_deref());
+    // A project may keep one for two forges: the first folder decides.
+    let mut names_known = BTreeSet::new();
+    have.retain(|it| {
+        names_known.insert((it.source.clone(), it.file.file_name().map(ToOwned::to_owned)))
+    });
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
     let are_apart = !jobs.is_empty()
@@ -88,10 +91,12 @@ fn may_run_on(text: &str, event: &str) -> bool {
 
 /// Those of `on:`, or all others; without comments.
 fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
-    let mut is_on = false;
+    let (mut is_on, mut top) = (false, usize::MAX);
     text.lines().filter_map(|line| line.split('#').next()).filter(move |line| {
-        match words(line).next() {
-            Some("on") => is_on = true,
+        let (first, depth) = (words(line).next(), line.len() - line.trim_start().len());
+        top = first.map_or(top, |_| top.min(depth));
+        match first {
+            Some("on") if depth == top => is_on = true,
             Some("jobs" | "job") => is_on = false,
             Some(_) if !line.starts_with([' ', '\t', '-']) => is_on = false,
             _ => (),
@@ -121,6 +126,7 @@ mod tests {
             ("\u{feff}on:\n\trelease:\njobs: {a: {}, b: {}}", true, true),
             ("on: push # not on release\njobs:\n  # b:\n  a: {needs: b}", false, false),
             ("on:\n  x: {inputs: {b: {}}}\njobs:\n  release:", false, false),
+            ("jobs:\n  a:\n    with:\n      on: release\n  b:", true, false),
             ("on: {push: {branches: [main]}, release: {}}", false, true),
         ] {
             assert_eq!(

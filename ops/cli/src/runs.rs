@@ -100,7 +100,8 @@ pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<Run
     let run = list(reach, &project, 1).await?.pop();
     let run = run.ok_or_else(|| Failure::usage(format!("there is no run{of} yet")))?;
     let id = RunId::from_counter(run.run_id);
-    out::tell(format!("note: the newest{of} is {id}\n"));
+    let on = if reach.is_local() { "" } else { " of the farm" };
+    out::tell(format!("note: the newest{of} is {id}{on}\n"));
     Ok(id)
 }
 

@@ -54,6 +54,12 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
         })
         .await?;
     let Some(over) = over else { return Ok(Ended::Interrupted) };
+    if over.interrupted && over.view.run().conclusion().to_model().is_none() {
+        out::tell(format!(
+            "note: this leaves the run alone; to end it: stead cancel{}\n",
+            over.options.asked
+        ));
+    }
     if !over.interrupted {
         // It may have ended long ago.
         let run = over.view.run();

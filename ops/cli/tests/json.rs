@@ -80,6 +80,7 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     kill(Pid::from_raw(watch.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     let left = Said::of(watch.wait_with_output().unwrap()).ended(130).json();
     assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
+    assert!(std::io::read_to_string(told).unwrap().contains("leaves the run alone"));
     pasted(&place, &ask("cancel 2 --reason enough", 0)[0]["next"][0])
         .ended(1)
         .said("cancelled: enough");

@@ -71,7 +71,7 @@ pub struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
     /// Where everything is kept; a farm that was there before goes on
-    #[arg(long, value_name = "DIR", default_value = ".steading/dev")]
+    #[arg(long, alias = "data-dir", value_name = "DIR", default_value = ".steading/dev")]
     pub dir: PathBuf,
     /// Where the first coordinator serves the page, and takes hooks: 127.0.0.1:8080
     #[arg(long, value_name = "ADDRESS")]
