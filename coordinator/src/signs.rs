@@ -6,7 +6,8 @@
 //! 3. Each looks once for each sign that it is told of, and again while it does not find it.
 //! 4. What it has found of a voter stands while that one is away: a majority does not become a tie by a restart.
 //! 5. Who finds more of the voters elsewhere than in its store gives way. It does not stop: it may be the others that
-//!    are wrong, and a quorum may need it. In a tie all go on, and the leader tells.
+//!    are wrong, and a quorum may need it. In a tie all go on.
+//! 6. The leader tells of all whose signs it does not find, for they may not know: who starts sees no sign of one that is away.
 //!
 //! No sign is ever overwritten, so that no cache of a mount shows an old one; the one before the newest stays for who
 //! hears late. A version without signs tells 0, and soon counts for neither side.
@@ -77,6 +78,7 @@ impl Signs {
         }
         let has_none = |peer| self.unsigned.get(&peer).is_some_and(|it| *it > UNSIGNED_LOOKS_MAX);
         self.found.retain(|peer, _| membership.contains(*peer) && !has_none(*peer));
+        *peers.elsewhere.lock() = self.found.iter().filter(|it| !it.1.1).map(|it| *it.0).collect();
         *peers.apart.lock() = self.apart(peers.me().id, &membership.voters, is_well);
     }
 

@@ -180,8 +180,12 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     farm.terminate(0);
     // The others may renew theirs meanwhile, which `cp` would complain of.
     Command::new("cp").arg("-a").args([&origin, &copy]).status().unwrap();
-    farm.origin = copy;
-    farm.start_coordinator(0);
+    let start_on_the_copy = |farm: &mut Cluster| {
+        farm.origin.clone_from(&copy);
+        farm.start_coordinator(0);
+        farm.origin.clone_from(&origin);
+    };
+    start_on_the_copy(&mut farm);
     farm.wait_until_whole();
     // Refused if it knows already.
     farm.output(&["cluster", "transfer", "1"]);
@@ -198,11 +202,16 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     farm.start_coordinator(1);
     wait_for("status to name it again", || status(&farm).contains(named));
     assert_eq!(farm.leader(), 1);
+    // Started anew it knows nothing of the one that is away, and sees a tie. Whoever leads tells.
+    farm.terminate(0);
+    start_on_the_copy(&mut farm);
+    wait_for("status to tell of a copy", || status(&farm).contains("is a copy"));
     farm.start_coordinator(2);
+    wait_for("it to be outvoted again", || status(&farm).contains(named));
 
     // It is mended while it runs, as by another mount.
-    std::fs::rename(&farm.origin, origin.with_file_name("gone")).unwrap();
-    std::os::unix::fs::symlink(&origin, &farm.origin).unwrap();
+    std::fs::rename(&copy, origin.with_file_name("gone")).unwrap();
+    std::os::unix::fs::symlink(&origin, &copy).unwrap();
     wait_for("all to be well", || status(&farm).contains("all is well"));
 }
 

@@ -74,7 +74,12 @@ impl Cluster for ClusterService {
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();
-        let (me, origin_errors) = (self.peers.me().id, self.peers.origin_errors());
+        let (me, mut origin_errors) = (self.peers.me().id, self.peers.origin_errors());
+        for (id, why) in origin_errors.iter_mut().filter(|it| it.1.is_empty()) {
+            if self.peers.elsewhere.lock().contains(id) {
+                "its object store is another than the leader's: one is a copy".clone_into(why);
+            }
+        }
         let members = state.replicas().map(|row| {
             let progress = status.progress.get(&row.id);
             let matched = progress.map_or(0, |progress| progress.matched);

@@ -109,6 +109,8 @@ pub(crate) struct Peers {
     /// The last of its [signs](crate::signs) there; 0 before the first.
     pub(crate) own_sign: AtomicU64,
     pub(crate) apart: Mutex<Option<Apart>>,
+    /// Whose signs are not there.
+    pub(crate) elsewhere: Mutex<BTreeSet<u64>>,
 }
 
 /// This coordinator's origin is not that of the others.
@@ -135,6 +137,7 @@ impl Peers {
             own_origin_error: Mutex::default(),
             own_sign: AtomicU64::new(0),
             apart: Mutex::default(),
+            elsewhere: Mutex::default(),
         }
     }
 
