@@ -147,7 +147,7 @@ pub(super) fn explain(
     let mut explainer = Explainer::new(state, &connected).declined(&declined);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
-        named.is_empty() || is_id || is_meant(named, key, name)
+        named.is_empty() || is_id || key.eq_ignore_ascii_case(named) || is_meant(named, key, name)
     };
     let jobs = state
         .jobs_of(run)

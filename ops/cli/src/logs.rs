@@ -112,7 +112,9 @@ async fn print_run(
         let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
         // Who calls a workflow gets more jobs as those of it end.
         let is_called = |job: &&v1::Job| {
-            job.key.contains('/') && named.is_some_and(|it| it != job.key && it != job.name)
+            let own = [&job.key, &job.name, &format!("job-{}", job.job_id)];
+            job.key.contains('/')
+                && named.is_some_and(|it| !own.iter().any(|own| own.eq_ignore_ascii_case(it)))
         };
         let is_call = wanted.iter().any(is_called);
         let may_grow =

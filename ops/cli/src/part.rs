@@ -27,7 +27,7 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     // A project may keep one for two forges: the first folder decides.
     let mut names_known = BTreeSet::new();
     have.retain(|it| {
-        names_known.insert((it.source.clone(), it.file.file_name().map(ToOwned::to_owned)))
+        names_known.insert((it.source.clone(), it.file.file_stem().map(ToOwned::to_owned)))
     });
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
@@ -91,14 +91,13 @@ fn may_run_on(text: &str, event: &str) -> bool {
 
 /// Those of `on:`, or all others; without comments.
 fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
-    let (mut is_on, mut top) = (false, usize::MAX);
+    let (mut is_on, mut is_in_jobs) = (false, false);
     text.lines().filter_map(|line| line.split('#').next()).filter(move |line| {
-        let (first, depth) = (words(line).next(), line.len() - line.trim_start().len());
-        top = first.map_or(top, |_| top.min(depth));
-        match first {
-            Some("on") if depth == top => is_on = true,
-            Some("jobs" | "job") => is_on = false,
-            Some(_) if !line.starts_with([' ', '\t', '-']) => is_on = false,
+        let is_top = !line.starts_with([' ', '\t', '-']);
+        match words(line).next() {
+            Some("on") if is_top || !is_in_jobs => is_on = true,
+            Some("jobs" | "job") => (is_on, is_in_jobs) = (false, true),
+            Some(_) if is_top => is_on = false,
             _ => (),
         }
         is_on == of_on
@@ -127,6 +126,7 @@ mod tests {
             ("on: push # not on release\njobs:\n  # b:\n  a: {needs: b}", false, false),
             ("on:\n  x: {inputs: {b: {}}}\njobs:\n  release:", false, false),
             ("jobs:\n  a:\n    with:\n      on: release\n  b:", true, false),
+            ("---\nname: x\n on: release\njobs:\n  b:", true, true),
             ("on: {push: {branches: [main]}, release: {}}", false, true),
         ] {
             assert_eq!(

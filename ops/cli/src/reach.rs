@@ -328,11 +328,14 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     let by = |meant: &dyn Fn(&v1::Job) -> bool| -> Vec<&'a v1::Job> {
         run.jobs.iter().filter(|job| meant(job)).collect()
     };
+    let is_leg = |job: &v1::Job| run.jobs.iter().filter(|it| it.key == job.key).nth(1).is_some();
     let candidates = [
         by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
         by(&|job| is_meant(named, &job.key, &job.name)),
-        // The legs of a matrix.
-        by(&|job| job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" ("))),
+        by(&|job| job.key.eq_ignore_ascii_case(named)),
+        by(&|job| {
+            job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" (")) && is_leg(job)
+        }),
     ];
     candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
         let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
@@ -376,7 +379,8 @@ mod tests {
         check(Some("build"), "1");
         check(Some("call"), "4");
         check(Some("call (x)"), "4");
-        check(Some("CALL/t"), "4");
+        check(Some("call/t"), "4");
+        check(Some("BUILD"), "1");
         check(None, "1 2 3 4");
         for lacking in ["cal", "job-9"] {
             let has = "build, test (a), test (b), call (x) / t";

@@ -45,4 +45,6 @@ fn a_caller_stands_for_the_jobs_that_it_calls() {
     for verb in ["logs", "explain"] {
         place.run(&[verb, "1", "call"]).ended(0).said("call / t").said("call / u");
     }
+    let said = place.run(&["logs", "-f", "1", "job-1"]).ended(0).said("one");
+    assert!(!said.out.contains("==="), "one that is called is no call: {said}");
 }

@@ -27,11 +27,10 @@ pub fn of_any_leg(key: &str) -> String {
 
 /// Whether what somebody has said means a job of this key and name: as it is, or through one that calls it.
 pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
-    let [said_key, key] = [said, key].map(str::to_ascii_lowercase);
     let is_called = |rest: &str| key.contains('/') && rest.starts_with(" / ");
     name.strip_prefix(said).is_some_and(|rest| rest.is_empty() || is_called(rest))
-        || is_of(&key, &said_key)
-        || is_of(&of_any_leg(&key), &said_key)
+        || is_of(key, said)
+        || is_of(&of_any_leg(key), said)
 }
 
 /// A job of a run, as far as it counts for a plan that leaves some out.

@@ -94,7 +94,10 @@ impl View {
 
     /// What means this job and no other in a command, which is to fit a line: its name, or else its id.
     pub fn word_for(&self, job: &v1::Job) -> String {
-        let is_meant = |it: &v1::Job| steading_pipeline::is_meant(&job.name, &it.key, &it.name);
+        let is_meant = |it: &v1::Job| {
+            it.key.eq_ignore_ascii_case(&job.name)
+                || steading_pipeline::is_meant(&job.name, &it.key, &it.name)
+        };
         let is_alone = || !self.jobs().any(|it| it.job_id != job.job_id && is_meant(it));
         let name = quoted(&job.name);
         let is_plain = clean(&job.name) == job.name && !job.name.starts_with('-');
