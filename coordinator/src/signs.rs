@@ -3,7 +3,7 @@
 //! 1. Each coordinator puts an empty object, its sign, and then tells the sign's number in answers to pings.
 //! 2. It puts a new one when anybody has started, and else every few minutes, for a mount may change under it. So all
 //!    soon have signs that no copy has.
-//! 3. Each looks once for each sign that it is told of, and again while it does not find it.
+//! 3. Each looks once for each sign that it is told of, and again while it does not find it. That counts once its own is put.
 //! 4. What it has found of a voter stands while that one is away: a majority does not become a tie by a restart.
 //! 5. Who finds more of the voters elsewhere than in its store gives way. It does not stop: it may be the others that
 //!    are wrong, and a quorum may need it. In a tie all go on.
@@ -72,6 +72,8 @@ impl Signs {
                     .insert(peer, unsigned.get(&peer).map_or(1, |it| it.saturating_add(1)));
             } else if self.found.get(&peer) != Some(&(sign, true))
                 && let Ok(found) = origin.object(&[FOLDER, &storage_id, &name(sign)]).await
+                // Where it cannot write, nor may the others, whose signs somebody has removed.
+                && (found.is_some() || self.put.is_some())
             {
                 self.found.insert(peer, (sign, found.is_some()));
             }
