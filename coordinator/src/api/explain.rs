@@ -159,12 +159,17 @@ pub(super) fn explain(
     let goes_on = state.run(run).is_some_and(|run| !run.complete);
     let left_out = parsed.map(Parsed::left_out).unwrap_or_default();
     let all = parsed.into_iter().flat_map(|parsed| &parsed.pipeline.jobs);
+    let is_unknown = explained.is_empty();
     let unplanned = all.filter(|job| !left_out.contains(&*job.key)).filter(|job| {
         let name = job.name.as_ref().map_or(&job.key, |name| &name.value);
         let is_called = named.strip_prefix(name).is_some_and(|rest| rest.starts_with(" / "));
-        let is_wanted = wants(&job.key, name, None)
-            || job.call.is_some() && (is_called || is_of(named, &job.key));
-        goes_on && is_wanted && key_of(state, run, &job.key).is_none()
+        let is_within = job.call.is_some() && (is_called || is_of(named, &job.key));
+        let is_to_come = match key_of(state, run, &job.key) {
+            None => is_within || wants(&job.key, name, None),
+            // A job of a called workflow may need others, too.
+            Some(_) => is_within && is_unknown,
+        };
+        goes_on && is_to_come
     });
     explained.extend(unplanned.map(|job| v1::JobExplanation {
         key: job.key.clone(),
@@ -191,6 +196,9 @@ fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> Strin
     });
     let open: Vec<&str> = open.map(|need| need.key.as_str()).collect();
     match open.as_slice() {
+        [] if key_of(state, run, &job.key).is_some() => {
+            "it has not called such a job so far".to_owned()
+        }
         [] => "it is about to be queued".to_owned(),
         open => format!("it waits for the jobs that it needs: {}", open.join(", ")),
     }

@@ -1,6 +1,6 @@
 //! `--job` and `--event`: which pipeline is meant.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use steading_pipeline::{Pipeline, did_you_mean};
@@ -25,9 +25,11 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     });
     let mut have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
     // A project may keep one for two forges: the first folder decides.
-    let mut names_known = BTreeSet::new();
+    let mut folders = BTreeMap::new();
     have.retain(|it| {
-        names_known.insert((it.source.clone(), it.file.file_stem().map(ToOwned::to_owned)))
+        let name = (it.source.clone(), it.file.file_stem().map(ToOwned::to_owned));
+        let folder = it.file.parent().map(ToOwned::to_owned);
+        *folders.entry(name).or_insert_with(|| folder.clone()) == folder
     });
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);

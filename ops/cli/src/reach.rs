@@ -328,7 +328,13 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     let by = |meant: &dyn Fn(&v1::Job) -> bool| -> Vec<&'a v1::Job> {
         run.jobs.iter().filter(|job| meant(job)).collect()
     };
-    let is_leg = |job: &v1::Job| run.jobs.iter().filter(|it| it.key == job.key).nth(1).is_some();
+    // While the run goes on, a job of just that name may be to come.
+    let has_ended = run.conclusion() != v1::Conclusion::Unspecified;
+    let is_leg = |job: &v1::Job| {
+        has_ended
+            || job.key.contains(':')
+            || run.jobs.iter().filter(|it| it.key == job.key).nth(1).is_some()
+    };
     let candidates = [
         by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
         by(&|job| is_meant(named, &job.key, &job.name)),

@@ -48,3 +48,19 @@ fn a_caller_stands_for_the_jobs_that_it_calls() {
     let said = place.run(&["logs", "-f", "1", "job-1"]).ended(0).said("one");
     assert!(!said.out.contains("==="), "one that is called is no call: {said}");
 }
+
+#[test]
+fn a_called_job_that_is_to_come_is_known_and_so_is_a_caller_with_legs_by_its_name() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let job = "runs-on: gpu, steps: [run: 'true']";
+    let called = format!("on: workflow_call\njobs: {{t: {{{job}}}, u: {{needs: t, {job}}}}}");
+    place.write(".github/workflows/lib.yml", called);
+    let (uses, legs) = ("uses: ./.github/workflows/lib.yml", "strategy: {matrix: {to: [x, y]}}");
+    let jobs = format!("call: {{{uses}}}, dep: {{name: Deploy, {legs}, {uses}}}");
+    place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
+    let run = |words: &[&str]| place.run(&[words, &["--coordinator", &farm.endpoint]].concat());
+    run(&["submit"]).ended(0);
+    run(&["logs", "1", "call/u"]).ended(0).said("it has not called such a job so far");
+    assert!(!run(&["explain", "1", "call/t"]).ended(0).out.contains("so far"));
+    run(&["logs", "1", "Deploy"]).ended(0).said("it has no log: no step has run");
+}

@@ -85,6 +85,10 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     let said = place.run(&["run", "ci", "--event", "pull_request", "--json"]).ended(0);
     assert!(said.json()["run"].is_null(), "{said}");
     said.said("ci.yml does not start").said("it would start .github/workflows/docs.yml; name one");
+    let twin = place.path().join(".github/workflows/docs.yaml");
+    std::fs::copy(twin.with_extension("yml"), &twin).unwrap();
+    place.run(&["run", "--job", "links"]).ended(2).said("several pipelines have that job");
+    std::fs::remove_file(twin).unwrap();
     write("more", "pull_request", "test");
     place.run(&["run", "--event", "pull_request"]).ended(2).said("several pipelines run on that");
     write("more", "pusj", "new");
