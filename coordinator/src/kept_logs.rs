@@ -147,7 +147,14 @@ pub(crate) async fn run(
         while pending.len() > PENDING_MAX {
             pending.pop_first();
         }
-        pass(&replica, &documents, &logs, &mut pending, &mut last).await;
+        // Jobs may end faster than one go in a period takes them, and `stead run` lives for one period.
+        loop {
+            let before = pending.len();
+            pass(&replica, &documents, &logs, &mut pending, &mut last).await;
+            if before - pending.len() <= PASS_MAX / 2 {
+                break;
+            }
+        }
     }
 }
 
