@@ -12,6 +12,9 @@ use crate::job::JobSpec;
 /// Names the member of the document that says which blobs belong where.
 const PARTS: &str = "parts";
 
+/// Where a spec has `github` and its like.
+const CONTEXTS: &str = "/contexts";
+
 /// Why a spec cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum StoredSpecError {
@@ -36,6 +39,16 @@ pub(crate) enum Shared {
     Part(Digest),
 }
 
+impl Shared {
+    /// `github` as the legs of this job have it. A blob is all jobs': who reads it says which.
+    pub(crate) fn naming_job(self, key: &str) -> serde_json::Result<Self> {
+        let Self::Small(json) = &self else { return Ok(self) };
+        let mut github = serde_json::from_slice(json)?;
+        name_job(&mut github, key.into());
+        Ok(Self::Small(serde_json::to_vec(&github)?.into()))
+    }
+}
+
 /// The document, of which parts may still be missing.
 #[derive(Debug)]
 pub struct StoredSpec(Value);
@@ -50,10 +63,10 @@ impl StoredSpec {
         let (mut elsewhere, mut members) = (Map::new(), BTreeMap::new());
         for (at, part) in parts {
             match (part, at.rsplit_once('/')) {
-                // The steps above all: they stay as they were written.
-                (Shared::Small(json), Some(("", name))) => {
+                // Steps and event above all: they stay as they were written.
+                (Shared::Small(json), Some(("" | CONTEXTS, _))) => {
                     document.put(at, Value::Null)?;
-                    members.insert(name, &**json);
+                    members.insert(at.as_str(), &**json);
                 }
                 (Shared::Small(json), _) => document.fill(at, json)?,
                 (Shared::Part(digest), _) => {
@@ -61,21 +74,11 @@ impl StoredSpec {
                 }
             }
         }
-        document.name_job();
         if !elsewhere.is_empty() {
             document.0[PARTS] = elsewhere.into();
         }
         let mut bytes = Vec::new();
-        for (name, value) in document.0.as_object().into_iter().flatten() {
-            bytes.push(if bytes.is_empty() { b'{' } else { b',' });
-            serde_json::to_writer(&mut bytes, name)?;
-            bytes.push(b':');
-            match members.get(name.as_str()) {
-                Some(json) => bytes.extend_from_slice(json),
-                None => serde_json::to_writer(&mut bytes, value)?,
-            }
-        }
-        bytes.push(b'}');
+        write_object((&document.0, ""), &members, &mut bytes)?;
         Ok(bytes)
     }
 
@@ -118,9 +121,11 @@ impl StoredSpec {
     ///
     /// It is none.
     pub fn spec(mut self) -> Result<JobSpec, StoredSpecError> {
-        self.name_job();
         // Most of the document, which stays as it is and need not be copied.
-        let contexts = self.0.get_mut("contexts").map(Value::take).unwrap_or_default();
+        let mut contexts = self.0.get_mut("contexts").map(Value::take).unwrap_or_default();
+        if let Some(github) = contexts.get_mut("github") {
+            name_job(github, self.0.get("key").cloned().unwrap_or_default());
+        }
         Ok(JobSpec { contexts, ..serde_json::from_value(self.0)? })
     }
 
@@ -134,12 +139,33 @@ impl StoredSpec {
         *found.ok_or_else(|| StoredSpecError::Place(place.to_owned()))? = value;
         Ok(())
     }
+}
 
-    /// `github.job`, which is not the same for all whose `github` is.
-    fn name_job(&mut self) {
-        let key = self.0.get("key").cloned().unwrap_or_default();
-        if let Some(Value::Object(github)) = self.0.pointer_mut("/contexts/github") {
-            github.insert("job".to_owned(), key);
+/// `github.job`, which is not the same for all whose `github` is.
+fn name_job(github: &mut Value, key: Value) {
+    if let Value::Object(github) = github {
+        github.insert("job".to_owned(), key);
+    }
+}
+
+/// Writes the object at this pointer, with the members that are JSON already as they are.
+fn write_object(
+    (object, at): (&Value, &str),
+    written: &BTreeMap<&str, &[u8]>,
+    bytes: &mut Vec<u8>,
+) -> serde_json::Result<()> {
+    bytes.push(b'{');
+    for (before, (name, value)) in object.as_object().into_iter().flatten().enumerate() {
+        bytes.extend((before > 0).then_some(b','));
+        serde_json::to_writer(&mut *bytes, name)?;
+        bytes.push(b':');
+        let at = [at, "/", name].concat();
+        match written.get(at.as_str()) {
+            Some(json) => bytes.extend_from_slice(json),
+            None if at == CONTEXTS => write_object((value, &at), written, bytes)?,
+            None => serde_json::to_writer(&mut *bytes, value)?,
         }
     }
+    bytes.push(b'}');
+    Ok(())
 }

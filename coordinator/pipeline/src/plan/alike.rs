@@ -50,8 +50,9 @@ impl<'a> Planner<'a> {
             env.push(ledger.share(&job.env, legs)?);
         }
         let env_layers = env.len();
+        let github = ledger.share(submission.github, legs)?.naming_job(&job.key);
         let mut members = vec![
-            ("/contexts/github".to_owned(), ledger.share(submission.github, legs)?),
+            ("/contexts/github".to_owned(), github.map_err(|error| error.to_string())?),
             ("/contexts/vars".to_owned(), ledger.share(submission.vars, legs)?),
             ("/contexts/inputs".to_owned(), ledger.share_made(&self.inputs.to_json(), legs)?),
             ("/contexts/needs".to_owned(), ledger.share_made(&needs.to_json(), legs)?),
