@@ -92,7 +92,10 @@ async fn run_in_scratch(
         (local.clone(), context.platform.clone(), context.program.to_vec());
     let (asked, scratch) = (request.clone(), context.scratch.to_owned());
     let supervisor = context.supervisor.id();
-    let is_local = matches!(context.actions, Actions::Local(_));
+    let here = match context.actions {
+        Actions::Local(cache) => Some(cache.clone()),
+        Actions::Remote(_) => None,
+    };
     let (last, ended) = (context.behind.and_then(|behind| behind.last.clone()), cancel.clone());
     let is_in_row = last.as_ref().is_some_and(|last| last.ahead.has_just_served());
     let begin = move || {
@@ -107,14 +110,19 @@ async fn run_in_scratch(
         }
         let before = platform.before_job(&asked.workspace.dir());
         let serves = has_network && servers::are_there(supervisor, before.as_ref());
-        let alone = not_to_be_kept((&asked, &key), &support, is_local, serves);
-        // A result that an earlier step asked for takes no other change of the thread.
-        let found = last.filter(|_| alone.is_none() && !ended.is_cancelled()).and_then(|last| {
-            let scopes =
-                asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()))?;
-            let entry = last.ahead.take_known((&scopes, key.action))?;
-            Found::of_entry((&asked, &key), &store, entry, None)
-        });
+        let alone = not_to_be_kept((&asked, &key), &support, here.is_some(), serves);
+        // A result of this machine, or that an earlier step asked for, takes no other change of the thread.
+        let scopes = asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()));
+        let found =
+            scopes.filter(|_| alone.is_none() && !ended.is_cancelled()).and_then(|scopes| {
+                let entry = match here {
+                    Some(cache) => scopes.iter().find_map(|scope| {
+                        cache.get(scope, DigestFunction::Blake3, &key.action).ok()?
+                    }),
+                    None => last?.ahead.take_known((&scopes, key.action)),
+                }?;
+                Found::of_entry((&asked, &key), &store, entry, None)
+            });
         Ok::<_, CachedError>((support, key, alone, found))
     };
     let (support, key, alone, found) =

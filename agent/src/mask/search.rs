@@ -50,10 +50,11 @@ impl Search {
         let bytes: usize = searched.iter().map(|spelling| spelling.len()).sum();
         let kind = (bytes <= FAST_BYTES_MAX).then_some(AhoCorasickKind::DFA);
         // Its prefilter is slower than the search, for there are many spellings.
-        let built = AhoCorasick::builder().prefilter(false).kind(kind).build(&searched);
+        let build = || AhoCorasick::builder().prefilter(false).kind(kind).build(&searched);
+        let built = (!searched.is_empty()).then(build).transpose();
         // It refuses more than some gigabytes of texts. Then all is taken to be secret.
         let unknown = unknown || built.is_err();
-        let spellings = built.ok().filter(|_| !searched.is_empty());
+        let spellings = built.ok().flatten();
         Self { shared: Arc::new(Shared { spellings, unknown }), clean: Arc::default() }
     }
 
