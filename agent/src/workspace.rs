@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use nix::unistd::{getegid, geteuid};
+use parking_lot::Mutex;
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
 pub(crate) use folders::leaves_workspace;
 pub(crate) use person::RUSTUP_SETTINGS;
-use shared::forget;
 
 pub(crate) use contained::HOME_OF_IMAGES;
 
@@ -48,6 +48,8 @@ pub struct Workspace {
     shown: Vec<(PathBuf, PathBuf)>,
     /// How many steps have had files to write for their job.
     steps: Arc<AtomicU32>,
+    /// Files of an earlier step that nobody has open, for the next one to have under its own names.
+    spare: Arc<Mutex<Vec<String>>>,
     /// Begins the names of files that another step may have at the same time.
     mark: String,
 }
@@ -65,6 +67,23 @@ pub struct Seen {
     pub files: PathBuf,
     /// RUNNER_TOOL_CACHE.
     pub tools: PathBuf,
+}
+
+/// What becomes of the files that a job left, which may take long to remove.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Left {
+    Goes,
+    /// If there are any, that is [`io::ErrorKind::WouldBlock`].
+    Stays,
+}
+
+impl Left {
+    fn remove(self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        match self {
+            Self::Goes => remove(),
+            Self::Stays => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
 }
 
 /// Names of the folders in the job's own. The workspace is in one that is the steps' too, so that
@@ -113,11 +132,17 @@ impl Workspace {
     pub fn create(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
         // Also over the folders themselves: what is in it is not the job's.
         steading_cas::detach_below(&root)?;
-        Self::create_unmounted(root, user)
+        let workspace = Self::of(root, user, Arc::default());
+        workspace.renew(Left::Goes).map(|()| workspace)
     }
 
-    /// The same behind a job that had mounts of its own: what it mounted is not here.
-    pub(crate) fn create_unmounted(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
+    /// The same behind a job that had these with mounts of its own: what it mounted is not here.
+    pub(crate) fn create_again(&self, left: Left) -> io::Result<Self> {
+        let workspace = Self::of(self.root.clone(), self.user, Arc::clone(&self.spare));
+        workspace.renew(left).map(|()| workspace)
+    }
+
+    fn of(root: PathBuf, user: Option<(u32, u32)>, spare: Arc<Mutex<Vec<String>>>) -> Self {
         let seen = Seen {
             workspace: root.join(DIR),
             temp: root.join(TEMP),
@@ -127,9 +152,7 @@ impl Workspace {
         };
         let (has_home, shown, steps) = (user.is_some(), Vec::new(), Arc::default());
         let (is_contained, mark) = (false, String::new());
-        let workspace = Self { root, user, has_home, is_contained, seen, shown, steps, mark };
-        workspace.renew()?;
-        Ok(workspace)
+        Self { root, user, has_home, is_contained, seen, shown, steps, spare, mark }
     }
 
     /// Removes what the job left; the folders stay for the next one.
@@ -139,29 +162,30 @@ impl Workspace {
     /// What the file system says.
     pub fn clear(&self) -> io::Result<()> {
         steading_cas::detach_below(&self.root)?;
-        self.renew()
+        self.renew(Left::Goes)
     }
 
-    fn renew(&self) -> io::Result<()> {
+    fn renew(&self, left: Left) -> io::Result<()> {
         // The user of the steps may pass through `root` and `c`, not change what is in
         // them. Nobody else gets in, whatever the job opens up below.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
         let files = self.root.join(FILES);
         if self.user.is_some() {
-            remove_tree(&files)?;
+            left.remove(|| remove_tree(&files))?;
         }
         for (folder, mode) in [(&self.root, mode), (&files, inner)] {
-            DirBuilder::new().recursive(true).mode(mode).create(folder)?;
-            let meta = fs::symlink_metadata(folder)?;
-            if meta.mode() & 0o7777 != mode {
+            let is_so = |it: fs::Metadata| it.is_dir() && it.mode() & 0o7777 == mode;
+            if !fs::symlink_metadata(folder).is_ok_and(is_so) {
+                DirBuilder::new().recursive(true).mode(mode).create(folder)?;
                 fs::set_permissions(folder, Permissions::from_mode(mode))?;
             }
         }
         match self.user {
             Some((_, group)) => chown(&self.root, None, Some(group))?,
-            None => forget(&files)?,
+            None => self.forget_shared(left)?,
         }
-        self.of_steps().try_for_each(|(folder, mode, kept)| self.fresh(&folder, mode, kept))?;
+        self.of_steps()
+            .try_for_each(|(folder, mode, kept)| self.fresh(&folder, mode, kept, left))?;
         if self.user.is_none() {
             let tools = &self.root.join(TOOLS);
             match fs::symlink_metadata(tools) {
@@ -173,9 +197,14 @@ impl Workspace {
                 Ok(meta) if meta.mode() & 0o700 != 0o700 => {
                     fs::set_permissions(tools, Permissions::from_mode(meta.mode() | 0o700))?;
                 }
-                _ => DirBuilder::new().recursive(true).create(tools)?,
+                Ok(_) => (),
+                Err(_) => DirBuilder::new().recursive(true).create(tools)?,
             }
-            return if has_many(tools) { Dir::open_itself(tools)?.clear() } else { Ok(()) };
+            return if has_many(tools) {
+                left.remove(|| Dir::open_itself(tools)?.clear())
+            } else {
+                Ok(())
+            };
         }
         Ok(())
     }
@@ -183,7 +212,7 @@ impl Workspace {
     /// Empties the folders. Only where no process has seen them since they were made: then they
     /// are as good as new ones, and cost a hundredth.
     pub(crate) fn empty(&self) -> io::Result<()> {
-        forget(&self.root.join(FILES))?;
+        self.forget_shared(Left::Goes)?;
         self.of_steps().try_for_each(|(folder, _, kept)| Dir::open_itself(&folder)?.clear_but(kept))
     }
 
@@ -224,12 +253,17 @@ impl Workspace {
     }
 
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
-    fn fresh(&self, path: &Path, mode: u32, kept: &str) -> io::Result<()> {
+    fn fresh(&self, path: &Path, mode: u32, kept: &str, left: Left) -> io::Result<()> {
         match if_there(fs::symlink_metadata(path))? {
             Some(meta) if self.is_ours(path, &meta, mode) => {
-                return Dir::open(path)?.clear_but(kept);
+                let folder = Dir::open(path)?;
+                return if folder.has_only(kept) {
+                    Ok(())
+                } else {
+                    left.remove(|| folder.clear_but(kept))
+                };
             }
-            Some(_) => remove_tree(path)?,
+            Some(_) => left.remove(|| remove_tree(path))?,
             None => (),
         }
         DirBuilder::new().mode(mode).create(path)?;

@@ -223,6 +223,18 @@ async fn a_lease_that_is_over_freezes_the_tree_and_a_new_deadline_thaws_it() {
 }
 
 #[tokio::test]
+async fn not_even_the_first_process_of_a_job_is_started_once_its_lease_is_over() {
+    let mut supervisor = start();
+    let lease = supervisor.lease();
+    lease.deadline(1).await.unwrap();
+    // To try it would be an error.
+    let missing = Command { argv: vec!["no-such-program".into()], ..shell(":") };
+    let (ran, fenced) = tokio::join!(biased; run_in(&mut supervisor, missing), lease.fence());
+    fenced.unwrap();
+    assert_eq!(ran.unwrap().0, Exit { fenced: true, ..Exit::default() });
+}
+
+#[tokio::test]
 async fn a_lease_without_end_is_not_the_next_jobs() {
     let (mut supervisor, never) = (start(), CancellationToken::new());
     let lease = supervisor.lease();

@@ -134,6 +134,12 @@ impl Dir {
         Ok(entries)
     }
 
+    /// Whether nothing is in it but what has this name. Quick however much is.
+    pub fn has_only(&self, name: &str) -> bool {
+        let names = sys::first_names(&self.fd, 2);
+        names.is_ok_and(|names| names.iter().all(|(it, _)| it.as_bytes() == name.as_bytes()))
+    }
+
     /// What stands under a name in it; none where nothing does.
     ///
     /// # Errors

@@ -127,11 +127,21 @@ pub(crate) fn names(folder: &OwnedFd) -> Result<Vec<CString>, Errno> {
 
 /// The same, each with its type, which some file systems leave [`FileType::Unknown`].
 pub(crate) fn listing(folder: &OwnedFd) -> Result<Vec<(CString, FileType)>, Errno> {
+    first_names(folder, usize::MAX)
+}
+
+/// So many of these at most.
+pub(crate) fn first_names(
+    folder: &OwnedFd,
+    most: usize,
+) -> Result<Vec<(CString, FileType)>, Errno> {
     // Opened anew: reading moves the descriptor's position.
     let folder = openat(folder, ".", FOLDER, Mode::empty())?;
     let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
     let (mut entries, mut all) = (RawDir::new(folder, &mut buffer), Vec::new());
-    while let Some(entry) = entries.next() {
+    while all.len() < most
+        && let Some(entry) = entries.next()
+    {
         match entry {
             Ok(entry) if [c".", c".."].contains(&entry.file_name()) => (),
             Ok(entry) => all.push((entry.file_name().to_owned(), entry.file_type())),

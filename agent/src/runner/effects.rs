@@ -25,9 +25,10 @@ pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {
 }
 
 /// Takes what the step left in them. A summary stays, beside a copy without secrets, as under GitHub's runner:
-/// actions gather those of their job so.
+/// actions gather those of their job so. `is_last`: the job has no process any more.
 pub(super) fn collect_files(
     workspace: &Workspace,
+    is_last: bool,
     mask: impl Fn(&str) -> String,
 ) -> io::Result<SideEffects> {
     let files = || FILES.iter().map(|(_, _, file)| *file);
@@ -50,7 +51,15 @@ pub(super) fn collect_files(
         // On a full disk the summary itself counts all the same.
         let _ = workspace.put_shared(&copy, mask(&text(&written.summary)).as_bytes(), true);
     }
-    workspace.end_step(files().filter(|file| !(stays && *file == "step_summary")));
+    let SideEffects { env, output, path, state, summary } = &written;
+    let each = || files().zip([env, output, path, state, summary]);
+    let empty = || each().filter(|(_, bytes)| bytes.is_empty()).map(|(file, _)| file);
+    let are_spare = is_last && workspace.spare(empty());
+    let goes = |(file, bytes): &(&str, &Vec<u8>)| match bytes.is_empty() {
+        true => !are_spare,
+        false => !(stays && *file == "step_summary"),
+    };
+    workspace.end_step(each().filter(goes).map(|(file, _)| file));
     Ok(written)
 }
 

@@ -63,18 +63,19 @@ pub(super) async fn collect(
     blobs: &Blobs,
     logs: &JobLogs,
 ) -> Option<Tested> {
-    let (workspace, secrets) = (state.workspace.clone(), state.secrets.clone());
+    // No other thread is woken for a job without files.
+    let root = state.workspace.open().ok().filter(|it| !it.has_only(""))?;
+    let (workspace, secrets) = (state.workspace, state.secrets.clone());
     let trees = Vec::from_iter(
         state.spec.source.parse().into_iter().chain(state.downloaded.iter().copied()),
     );
     let source = (blobs.local().cloned(), trees, UNIX_EPOCH + Duration::from_millis(began_ms));
-    let root = format!("{}/", workspace.seen().workspace.display());
+    let seen = format!("{}/", workspace.seen().workspace.display());
     let good = [Conclusion::Success, Conclusion::Skipped].map(Conclusion::as_str);
     let is_green = steps.iter().all(|it| good.contains(&it.outcome.as_str()));
-    let cases = Cases { root, is_green, ..Cases::default() };
-    let found =
-        state.blocking(move || Some(find(&workspace.open().ok()?, (cases, source), &secrets)));
-    let (cases, notes) = found.await.ok()??;
+    let cases = Cases { root: seen, is_green, ..Cases::default() };
+    let (cases, notes) =
+        state.blocking(move || find(&root, (cases, source), &secrets)).await.ok()?;
     for note in notes {
         logs.append(
             JOB_LOG_STREAM,

@@ -7,7 +7,7 @@ use steading_cas::remove_tree;
 
 use super::Agent;
 use super::slots::Place;
-use crate::workspace::Workspace;
+use crate::workspace::{Left, Workspace};
 
 /// Removes what the job left. What cannot be removed is seen to by [`vacate`].
 pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
@@ -28,11 +28,17 @@ pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
     let (root, user) = (agent.home.slot(slot), agent.config.user.of_slot(slot));
     let (workspace, apart) = (place.workspace.take(), std::mem::take(&mut place.apart));
     let is_bare = !place.may_be_mounted_over();
+    // Where nothing has to go, another thread would only make the next job wait for a processor, twice.
+    let plain = workspace.as_ref().filter(|_| is_bare && !spoiled && (apart || unseen));
+    place.workspace = plain.and_then(|it| it.create_again(Left::Stays).ok());
+    if place.workspace.is_some() {
+        return place.give();
+    }
     let clear = move || match workspace {
         // As far as that can be done; nobody works there again.
         _ if spoiled => remove_tree(&root).map(|()| None),
         Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
-        Some(_) if is_bare && apart => Workspace::create_unmounted(root, user).map(Some),
+        Some(workspace) if is_bare && apart => workspace.create_again(Left::Goes).map(Some),
         Some(_) => Workspace::create(root, user).map(Some),
         None => Ok(None),
     };

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, geteuid, setresuid};
 
 use super::system::{Reaped, reap_one};
-use super::tree::{descendants, has_ended};
+use super::tree::{descendants, has_ended, has_no_child};
 use crate::clock::boottime_ms;
 use crate::process::Leftovers;
 
@@ -37,6 +37,11 @@ impl Reaper {
     pub(super) fn new(user: Option<u32>) -> Self {
         let user = user.filter(|_| geteuid().is_root()).map(Uid::from_raw);
         Self { user: user.filter(|user| !user.is_root()), given_up: Vec::new() }
+    }
+
+    /// Whether there is known to be nothing to kill. A user of the job's own may have processes anywhere.
+    pub(super) fn has_nothing(&self) -> bool {
+        self.user.is_none() && has_no_child()
     }
 
     /// Kills everything below this process and waits until it is gone. Returns what that was

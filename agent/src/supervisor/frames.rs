@@ -35,6 +35,8 @@ pub(crate) enum Order {
     Enter,
     /// Kill whatever is left of the job.
     EndJob,
+    /// The same behind [`Report::Last`], without an answer.
+    Leave,
     /// The lease is no more: kill everything at once.
     Fence,
     /// The machine is about to go: what runs is cancelled, now or later, and gets less time.
@@ -47,6 +49,8 @@ pub(crate) enum Report {
     Output(Line, Stream, Vec<u8>),
     /// All has been told that both streams held at one moment.
     Flush(Line),
+    /// Before its end: if the job ended now, there would be nothing to kill, and nothing to tell.
+    Last(Line),
     Exited(Line, Exit),
     NotStarted(Line, NotStarted),
     /// The job's tree is gone, but for what is told to stay.
@@ -73,6 +77,7 @@ impl Order {
             Self::Hurry => frame(6, &[]),
             Self::Show(view) => frame(7, &json(view)),
             Self::Enter => frame(8, &[]),
+            Self::Leave => frame(9, &[]),
         }
     }
 
@@ -91,6 +96,7 @@ impl Order {
             6 => Ok(Self::Hurry),
             7 => Ok(Self::Show(serde_json::from_slice(payload)?)),
             8 => Ok(Self::Enter),
+            9 => Ok(Self::Leave),
             _ => Err(invalid("kind of order")),
         }
     }
@@ -102,6 +108,7 @@ impl Report {
         match self {
             Self::Output(line, ..)
             | Self::Flush(line)
+            | Self::Last(line)
             | Self::Exited(line, _)
             | Self::NotStarted(line, _) => Some(*line),
             Self::JobEnded(_) | Self::Frozen | Self::Thawed => None,
@@ -113,6 +120,7 @@ impl Report {
             Self::Output(line, Stream::Out, bytes) => frame(1, &of(*line, bytes)),
             Self::Output(line, Stream::Err, bytes) => frame(7, &of(*line, bytes)),
             Self::Flush(line) => frame(8, &line.to_le_bytes()),
+            Self::Last(line) => frame(9, &line.to_le_bytes()),
             Self::Exited(line, exit) => frame(2, &of(*line, &json(exit))),
             Self::NotStarted(line, why) => frame(3, &of(*line, &json(why))),
             Self::JobEnded(left) => frame(4, &json(left)),
@@ -128,6 +136,7 @@ impl Report {
             1 => Ok(Self::Output(of(line()?.0), Stream::Out, line()?.1.to_vec())),
             7 => Ok(Self::Output(of(line()?.0), Stream::Err, line()?.1.to_vec())),
             8 => Ok(Self::Flush(of(line()?.0))),
+            9 => Ok(Self::Last(of(line()?.0))),
             2 => Ok(Self::Exited(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             3 => Ok(Self::NotStarted(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             4 => Ok(Self::JobEnded(serde_json::from_slice(payload)?)),
@@ -219,6 +228,7 @@ mod tests {
             Order::Show(View::default()),
             Order::Enter,
             Order::EndJob,
+            Order::Leave,
             Order::Fence,
             Order::Hurry,
         ];

@@ -202,6 +202,8 @@ impl Host {
             }
         }
         while let Some(order) = self.inbox.order()? {
+            // Nothing starts behind a deadline that came with it, and is over.
+            self.keep_time();
             self.obey(order)?;
         }
         Ok(true)
@@ -233,18 +235,25 @@ impl Host {
                     self.thaw()?;
                 }
             }
+            Order::Leave => self.leave()?,
             Order::EndJob => {
                 let left = self.end_everything();
                 let left = Leftovers { changed: Inherited::now() != self.inherited, ..left };
-                self.namespaces.leave()?;
-                self.hurry = false;
-                self.deadline_ms = None;
-                self.frozen_since_ms = None;
+                self.leave()?;
                 self.report(&Report::JobEnded(left));
             }
             Order::Fence => self.fence(),
         }
         Ok(())
+    }
+
+    /// Of the job no process is left.
+    fn leave(&mut self) -> io::Result<()> {
+        self.strays.clear();
+        self.hurry = false;
+        self.deadline_ms = None;
+        self.frozen_since_ms = None;
+        self.namespaces.leave()
     }
 
     fn start(&mut self, line: Line, command: &Command) -> io::Result<()> {
@@ -397,6 +406,9 @@ impl Host {
             if open {
                 self.strays.push(pipe);
             }
+        }
+        if self.reaper.has_nothing() && Inherited::now() == self.inherited {
+            self.report(&Report::Last(line));
         }
         self.report(&Report::Exited(line, running.exit));
     }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
@@ -22,6 +23,8 @@ const TAKES_MAX: Duration = Duration::from_secs(25);
 pub struct LeaseHandle {
     pub(super) orders: Arc<Mutex<Option<Orders>>>,
     clock: Arc<LeaseClock>,
+    /// Nothing runs there, and it knows of no lease: it hears of the deadline with its next order, and sleeps until then.
+    is_idle: Arc<AtomicBool>,
     /// The job's containers, which hear the same.
     containers: Arc<Mutex<Containers>>,
     /// What runs there ends after all else: it hears of no hurry.
@@ -37,7 +40,13 @@ impl fmt::Debug for LeaseHandle {
 impl LeaseHandle {
     pub(super) fn new(orders: Orders) -> Self {
         let orders = Arc::new(Mutex::new(Some(orders)));
-        Self { orders, clock: Arc::default(), containers: Arc::default(), serves: false }
+        let (clock, is_idle, containers) = Default::default();
+        Self { orders, clock, is_idle, containers, serves: false }
+    }
+
+    /// Its supervisor has just been started, or has ended a job.
+    pub(super) fn mark_idle(&self) {
+        self.is_idle.store(true, Ordering::SeqCst);
     }
 
     /// The lease lasts until `at_ms` on CLOCK_BOOTTIME ([`boottime_ms`]); then the
@@ -116,6 +125,10 @@ impl LeaseHandle {
                 _ => (),
             });
         }
+        // The clock is set by now, and the next order is sent with what it says.
+        if matches!(order, Order::Deadline(_)) && self.is_idle.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         self.send(order).await
     }
 
@@ -127,7 +140,13 @@ impl LeaseHandle {
         let sent = async {
             let mut orders = self.orders.lock().await;
             let pipe = orders.as_mut().ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
-            pipe.write_all(order).await?;
+            let was_idle = self.is_idle.swap(false, Ordering::SeqCst);
+            match self.clock.until_ms().filter(|_| was_idle) {
+                Some(at_ms) => {
+                    pipe.write_all(&[&Order::Deadline(at_ms).encode(), order].concat()).await?
+                }
+                None => pipe.write_all(order).await?,
+            }
             pipe.flush().await
         };
         let sent = tokio::time::timeout(TAKES_MAX, sent).await;

@@ -121,6 +121,10 @@ pub struct Supervisor {
     /// Some process of the job saw that, or the machine as it is.
     seen: bool,
     bound: bool,
+    /// Nothing was left when the last process that this ran had ended.
+    is_empty: bool,
+    /// Others may run something of the job at any time: see [`Supervisor::beside`].
+    is_shared: bool,
     /// That its processes are in.
     group: Option<SlotGroup>,
 }
@@ -162,6 +166,7 @@ impl Supervisor {
         let orders = process.stdin.take().expect("standard input was asked to be a pipe");
         let reports = process.stdout.take().expect("standard output was asked to be a pipe");
         let supervisor = Self::over(Box::new(orders), Box::new(reports));
+        supervisor.lease.mark_idle();
         let (id, group) = (process.id(), confinement.group.clone());
         Ok(Self { process: Some(process), id, group, ..supervisor })
     }
@@ -178,6 +183,8 @@ impl Supervisor {
             view: None,
             seen: false,
             bound: false,
+            is_empty: false,
+            is_shared: false,
             group: None,
         }
     }
@@ -194,6 +201,7 @@ impl Supervisor {
     /// The process is gone.
     pub(crate) async fn beside(&mut self) -> Result<Self, SupervisorError> {
         let ear = self.ear.another();
+        self.is_shared = true;
         self.see();
         let order = self.first_order();
         self.lease.send_encoded(&order).await?;
@@ -206,6 +214,8 @@ impl Supervisor {
             view: None,
             seen: true,
             bound: self.bound,
+            is_empty: false,
+            is_shared: true,
             group: self.group.clone(),
         })
     }
@@ -269,6 +279,11 @@ impl Supervisor {
         self.bound
     }
 
+    /// Whether the job is known to have no process on this machine.
+    pub(crate) fn has_left_nothing(&self) -> bool {
+        self.process.is_some() && (!self.ran || self.is_empty && !self.is_shared)
+    }
+
     /// Runs one process to its end. Children that it leaves behind live on until
     /// [`Self::end_job`].
     ///
@@ -285,6 +300,7 @@ impl Supervisor {
         output: &mut dyn OutputSink,
         cancel: &CancellationToken,
     ) -> Result<Exit, SupervisorError> {
+        self.is_empty = false;
         if cancel.is_cancelled() {
             return Ok(Exit { cancelled: true, ..Exit::default() });
         }
@@ -343,6 +359,7 @@ impl Supervisor {
                     show_at.get_or_insert_with(|| Instant::now() + OPEN_LINE_WAIT);
                 }
                 Report::Flush(_) => output.flush(),
+                Report::Last(_) => self.is_empty = true,
                 Report::Exited(_, exit) => {
                     output.flush();
                     // Where others ran as well, the kernel may have killed one of theirs.
@@ -380,13 +397,21 @@ impl Supervisor {
             self.lease.deadline(0).await?;
             return Ok(Leftovers::default());
         }
-        self.lease.send(&Order::EndJob).await?;
+        let is_known = self.has_left_nothing();
+        self.lease.send(if is_known { &Order::Leave } else { &Order::EndJob }).await?;
         // It may have lasted for ever, and the next job's containers would be told so.
         self.lease.forget();
         let silent = |_| SupervisorError::from(io::Error::from(io::ErrorKind::TimedOut));
-        let ended = tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.job_ended());
-        let left = ended.await.map_err(silent)??;
-        self.ran = false;
+        let left = match is_known {
+            true => Leftovers::default(),
+            false => {
+                let ended =
+                    tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.job_ended());
+                ended.await.map_err(silent)??
+            }
+        };
+        (self.ran, self.is_empty, self.is_shared) = (false, false, false);
+        self.lease.mark_idle();
         Ok(left)
     }
 

@@ -19,9 +19,7 @@ const STOP_PASSES_MAX: usize = 100;
 /// missing or in it: callers that must be sure repeat until nothing changes.
 pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
     // Asked before each step and after each job, when there mostly are none.
-    let any =
-        WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
-    if root == Pid::this() && waitid(Id::All, any) == Err(Errno::ECHILD) {
+    if root == Pid::this() && has_no_child() {
         return Vec::new();
     }
     let mut found = Vec::new();
@@ -35,6 +33,13 @@ pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
         }
     }
     found
+}
+
+/// Whether nothing is below this process.
+pub(super) fn has_no_child() -> bool {
+    let any =
+        WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
+    waitid(Id::All, any) == Err(Errno::ECHILD)
 }
 
 /// Whether it runs no more, though its parent may not have asked for its end yet.

@@ -7,7 +7,7 @@ use std::{env, io};
 
 use nix::unistd::geteuid;
 
-use super::Workspace;
+use super::{Left, Workspace};
 
 /// Of rustup, with the default toolchain, and those of folders: all jobs have the same folder.
 pub(crate) const RUSTUP_SETTINGS: &str = "settings.toml";
@@ -41,7 +41,7 @@ impl Workspace {
             // As gpg would, where there is a folder for the user.
             DirBuilder::new().mode(0o700).create(&at)?;
         }
-        self.fresh(&own, 0o700, "")?;
+        self.fresh(&own, 0o700, "", Left::Goes)?;
         Ok((own, at))
     }
 }

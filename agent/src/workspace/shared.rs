@@ -4,14 +4,14 @@ use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use nix::unistd::{getegid, geteuid};
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
-use super::{ACTIONS, EVENT_FILE, FILES, Workspace};
+use super::{ACTIONS, EVENT_FILE, FILES, Left, SEEN_FILES, Workspace, has_attributes};
 
 /// Largest file that a step may write for its job, bytes: an output may have 1 MiB,
 /// and there may be many.
@@ -19,6 +19,9 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Shared files whose inodes the next job uses again.
 const USED_AGAIN: [&str; 2] = [EVENT_FILE, "script.sh"];
+
+/// Of the files that a step writes for its job.
+const WRITTEN_MODE: u32 = 0o600;
 
 /// Below the shared files, for steps with a user of their own: it has those that they write, and is theirs. The folder above
 /// stays the agent's, which finds sockets there.
@@ -32,7 +35,8 @@ impl Workspace {
 
     /// The same folders for a step that runs beside others.
     pub fn beside(&self, index: u32) -> Self {
-        Self { mark: format!("{index}-"), steps: Arc::default(), ..self.clone() }
+        let (steps, spare) = Default::default();
+        Self { mark: format!("{index}-"), steps, spare, ..self.clone() }
     }
 
     /// Name of a shared file that belongs to the step.
@@ -56,9 +60,46 @@ impl Workspace {
         if self.user.is_some() {
             Dir::open(&self.root.join(FILES))?.make_beneath(Path::new(OF_STEPS), self.user)?;
         }
-        let make = |name| self.put_shared(&self.step_file(name), b"", true).map(drop);
+        let mut spare = std::mem::take(&mut *self.spare.lock()).into_iter();
+        let make = |name| {
+            let name = self.step_file(name);
+            match spare.next().is_some_and(|old| self.use_again(&old, &name)) {
+                true => Ok(()),
+                false => self.put_shared(&name, b"", true).map(drop),
+            }
+        };
         // What stands in this step's way stands in no later one's.
         names.clone().try_for_each(make).inspect_err(|_| self.end_step(names))
+    }
+
+    /// Gives a file that is as it was made another name, which costs a fraction of a new one.
+    fn use_again(&self, old: &str, name: &str) -> bool {
+        let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
+        let is_as_made = |it: fs::Metadata| {
+            let is_own = (it.uid(), it.gid()) == (geteuid().as_raw(), getegid().as_raw());
+            it.is_file()
+                && is_own
+                && (it.len(), it.nlink(), it.mode() & 0o7777) == (0, 1, WRITTEN_MODE)
+        };
+        self.may_spare()
+            && fs::symlink_metadata(&from).is_ok_and(is_as_made)
+            && !has_attributes(&from)
+            && (old == name || fs::rename(from, to).is_ok())
+    }
+
+    /// Leaves these empty files of the step to the next one. Only where the job has no process any more, which could have one
+    /// open. Returns whether it does.
+    pub(crate) fn spare(&self, names: impl Iterator<Item = &'static str>) -> bool {
+        if self.may_spare() {
+            *self.spare.lock() = names.map(|name| self.step_file(name)).collect();
+        }
+        self.may_spare()
+    }
+
+    /// Whether nothing but the job's own processes gets at the files: an engine knows no such path. A user of its own may have
+    /// passed them on, see [`Workspace::create`].
+    fn may_spare(&self) -> bool {
+        self.user.is_none() && self.seen.files == Path::new(SEEN_FILES)
     }
 
     /// The step's files were read: they go, and the next step has others.
@@ -113,7 +154,7 @@ impl Workspace {
     /// What the file system says.
     pub fn put_shared(&self, name: &str, bytes: &[u8], writable: bool) -> io::Result<PathBuf> {
         let (path, of_steps) = self.reach(name)?;
-        let mode = if writable { 0o600 } else { 0o644 };
+        let mode = if writable { WRITTEN_MODE } else { 0o644 };
         let mut open = OpenOptions::new();
         open.create(true)
             .create_new(writable)
@@ -190,24 +231,28 @@ impl Workspace {
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
-}
 
-/// Empties what the agent writes for every job, and removes all else: secrets may be in it.
-pub(super) fn forget(files: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(files)? {
-        let entry = entry?;
-        let (path, name) = (entry.path(), entry.file_name());
-        // One with a second name is another file as well.
-        let is_alone = || {
-            entry
-                .metadata()
-                .is_ok_and(|it| it.is_file() && it.nlink() == 1 && it.mode() & 0o200 != 0)
-        };
-        if USED_AGAIN.iter().any(|used| name == *used) && is_alone() {
-            OpenOptions::new().write(true).truncate(true).custom_flags(O_NOFOLLOW).open(&path)?;
-        } else {
-            remove_tree(&path)?;
+    /// Empties what the agent writes for every job, and removes all else: secrets may be in it.
+    pub(super) fn forget_shared(&self, left: Left) -> io::Result<()> {
+        let spare = self.spare.lock().clone();
+        for entry in fs::read_dir(self.root.join(FILES))? {
+            let entry = entry?;
+            let (path, name) = (entry.path(), entry.file_name());
+            // One with a second name is another file as well.
+            let is_alone =
+                |it: &fs::Metadata| it.is_file() && it.nlink() == 1 && it.mode() & 0o200 != 0;
+            let mut used = USED_AGAIN.into_iter().chain(spare.iter().map(String::as_str));
+            if used.any(|used| name == used)
+                && let Some(about) = entry.metadata().ok().filter(is_alone)
+                && !has_attributes(&path)
+            {
+                // Also an empty one: root may have made it one that nobody can write to.
+                let mut open = OpenOptions::new();
+                open.write(true).truncate(about.len() > 0).custom_flags(O_NOFOLLOW).open(&path)?;
+            } else {
+                left.remove(|| remove_tree(&path))?;
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
