@@ -115,6 +115,9 @@ pub struct Config {
     /// It is a person's own machine, with one run at a time.
     #[serde(skip)]
     pub alone: Option<Alone>,
+    /// There, so many slots of its one agent are given out only while jobs are short.
+    #[serde(skip)]
+    pub slots_for_short_jobs: u32,
     /// The newest feature level that this version knows. No setting, but what the program is.
     #[serde(skip)]
     pub feature_level: u32,
@@ -260,6 +263,7 @@ impl Config {
             notify_hosts: Vec::new(),
             status_in_doubt_ms: 60_000,
             alone: None,
+            slots_for_short_jobs: 0,
             feature_level: FEATURE_LEVEL,
         }
     }

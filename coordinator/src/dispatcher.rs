@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_core::{Effect, Proposal, placement};
+use steading_core::{Assignment, Effect, Proposal, State, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -16,10 +16,6 @@ use crate::sessions::Sessions;
 /// Before a batch is tried again that the replica had no room for.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long free places gather behind a batch while jobs wait for an agent that holds leases ahead:
-/// it has those to go on with, and one entry of the log serves several short jobs.
-const GATHER: Duration = Duration::from_millis(8);
-
 /// How soon it is looked again at what waits: agents are kept for a job only for a while.
 const LOOKS_AGAIN: Duration = Duration::from_secs(30);
 
@@ -28,8 +24,6 @@ const LOOKS_AGAIN: Duration = Duration::from_secs(30);
 pub(crate) struct Dispatcher {
     replica: Replica,
     sessions: Arc<Sessions>,
-    /// See [`GATHER`].
-    gathers: bool,
     wake: Notify,
     /// What one pass tells the next.
     memory: Mutex<placement::Memory>,
@@ -37,12 +31,10 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// `gathers`: all agents hold leases ahead.
-    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>, gathers: bool) -> Self {
+    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>) -> Self {
         Self {
             replica,
             sessions,
-            gathers,
             wake: Notify::new(),
             memory: Mutex::default(),
             clock: Mutex::default(),
@@ -73,6 +65,15 @@ impl Dispatcher {
         }
     }
 
+    /// How many of these, from the first on, take no slot that is kept for short jobs.
+    fn within_bounds(&self, state: &State, chosen: &[Assignment]) -> usize {
+        let takes_one = |(it, before): (&Assignment, u32)| {
+            let kept = self.sessions.short_jobs.kept_from(&state.job(it.job)?.definition.key);
+            Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + before)
+        };
+        chosen.iter().zip(0..).take_while(|it| takes_one(*it) != Some(true)).count()
+    }
+
     /// One batch. Whether another one is worth trying at once: something was granted, or
     /// what was chosen was overtaken, and others of the queue may do.
     async fn place(&self) -> bool {
@@ -84,13 +85,14 @@ impl Dispatcher {
         if state.queue_len() == 0 {
             return false;
         }
-        let assignments = {
+        let mut assignments = {
             let mut memory = self.memory.lock();
             memory.avoided = self.sessions.losses.avoided();
             memory.avoided.extend(self.sessions.unfit().into_keys());
             let now = self.clock.lock().now();
             placement::place(&state, now, &agents, ASSIGNMENTS_PER_PROPOSAL_MAX, &mut memory)
         };
+        assignments.truncate(self.within_bounds(&state, &assignments));
         if assignments.is_empty() {
             return false;
         }
@@ -104,8 +106,6 @@ impl Dispatcher {
                     // Chosen on a version in which it held. Nobody wakes this one for those
                     // behind it in the queue; the pause is for a policy that would insist.
                     tokio::time::sleep(BUSY_PAUSE).await;
-                } else if self.gathers && self.replica.view().queue_len() > 0 {
-                    tokio::time::sleep(GATHER).await;
                 }
                 granted || overtaken
             }

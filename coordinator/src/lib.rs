@@ -56,6 +56,7 @@ mod run_watch;
 mod server;
 mod sessions;
 mod shares;
+mod short_jobs;
 mod signs;
 mod staged;
 mod takeover;

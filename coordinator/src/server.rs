@@ -356,8 +356,7 @@ impl Coordinator {
             self.task_cut_off("announcement", group::announce(peers(), replica()));
         }
         let run_finished = Arc::new(Notify::new());
-        let dispatcher =
-            Arc::new(Dispatcher::new(replica(), sessions(), self.config.alone.is_some()));
+        let dispatcher = Arc::new(Dispatcher::new(replica(), sessions()));
         let planner = Arc::new(Planner::new(replica(), Arc::clone(&parts.documents)));
         let effects = Effects {
             replica: replica(),

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::losses::Losses;
+use crate::short_jobs::ShortJobs;
 
 /// Most notices that wait for one session. An agent that takes none of so many is
 /// cut off: at its next connection it is told everything at once.
@@ -44,6 +45,7 @@ pub(crate) struct Sessions {
     changed: Notify,
     /// These outlast a session.
     pub(crate) losses: Losses,
+    pub(crate) short_jobs: ShortJobs,
 }
 
 #[derive(Debug, Default)]
@@ -81,6 +83,10 @@ pub(crate) struct Session {
 }
 
 impl Sessions {
+    pub(crate) fn new(slots_for_short_jobs: u32) -> Self {
+        Self { short_jobs: ShortJobs::new(slots_for_short_jobs), ..Self::default() }
+    }
+
     /// Registers a session; an earlier one of the agent is closed.
     pub(crate) fn open(self: &Arc<Self>, agent: AgentId, incarnation: Incarnation) -> Session {
         let (sender, outbox) = mpsc::channel(OUTBOX_MAX);

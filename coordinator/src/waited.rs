@@ -44,7 +44,9 @@ impl Waited {
 
     fn look(&self, state: &State, sessions: &Sessions) {
         let (connected, declined) = (sessions.connected(), sessions.declined());
-        let mut explainer = Explainer::new(state, &connected).declined(&declined);
+        let mut explainer = Explainer::new(state, &connected)
+            .declined(&declined)
+            .kept_back(sessions.short_jobs.slots);
         let (before, mut all, mut said) =
             (self.0.lock().clone(), BTreeMap::new(), HashMap::<String, Arc<str>>::new());
         for job in state

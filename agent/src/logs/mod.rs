@@ -95,7 +95,7 @@ impl JobLogs {
         self.shared.dir.join(stream.to_string())
     }
 
-    /// Empties all files. They stay: the next job of the slot uses them again, which
+    /// Empties all files. They stay: the next job with that folder uses them again, which
     /// spares the file system an inode for each.
     pub fn remove(&self) {
         for stream in self.lengths().into_keys() {

@@ -6,7 +6,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use steading_base::blocking;
@@ -95,9 +95,9 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         place.give();
         return agent.held.remove(&held.lease);
     }
-    let slot = place.index;
-    let _ = held.slot.set(slot);
-    let logs = JobLogs::with_reserve(agent.home.logs(slot), agent.home.reserve());
+    *held.slot.lock() = Some(place.index);
+    let folder = agent.home.logs();
+    let logs = JobLogs::with_reserve(folder.path(), agent.home.reserve());
     let mut shipping = JoinSet::new();
     let stop_shipping = CancellationToken::new();
     shipping.spawn(ship(agent.agents.clone(), held.lease, logs.clone(), stop_shipping.clone()));
@@ -106,7 +106,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     if let Some(neighbours) = &agent.neighbours {
         blobs = blobs.with_peers(neighbours.of(held.lease));
     }
-    let (running, waited) = (Running::begin(), offer.waited.clone());
+    let (running, waited, began) = (Running::begin(), offer.waited.clone(), Instant::now());
     let mut end = execute(agent, held, &mut place, (offer, &blobs), &logs).await;
     drop(running);
     steps_ended(&end.counts);
@@ -132,9 +132,11 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     }
     logs.close();
     let (mut place, has_log) = (Some(place), !logs.lengths().is_empty());
+    let went_well = end.conclusion == Conclusion::Success;
     let clear = async {
-        if !has_log {
-            // Nothing of this job is left there: the next one need not wait for its report.
+        // The next job need not wait for the report, unless that may cancel it.
+        if went_well {
+            *held.slot.lock() = None;
             vacate(agent, &mut place).await;
         }
     };
@@ -154,6 +156,8 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
                 let wait = Duration::from_millis(LOG_WAIT_MS);
                 let _ = tokio::time::timeout(wait, shipping.join_next()).await;
             }
+            let in_line = if went_well { agent.held.in_line() } else { 0 };
+            agent.ends.gather(began.elapsed(), in_line).await;
             report(agent, held, &blobs, end, &logs).await;
         }
     };
@@ -245,6 +249,7 @@ async fn execute_job(
         }
         Err(end) => end,
     };
+    let may_serve = company.was_any() && !supervisor.has_left_nothing();
     if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_millis().div_ceil(1_000) {
         let why = format!(
             "##[warning]the job stood still for {seconds} s: its agent heard no coordinator\n"
@@ -259,7 +264,7 @@ async fn execute_job(
         let notice = job.notice_of_secrets(&end.result);
         end.result.annotations.extend(notice);
     }
-    if company.was_any() {
+    if may_serve {
         end.result.annotations.extend(warn_of_servers(&job.spec, pid).await);
     }
     let contained = containers.steps.is_some();

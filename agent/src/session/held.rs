@@ -30,8 +30,8 @@ pub(super) struct Held {
     leaving: CancellationToken,
     /// Why the agent ends the job, where that is the job's own doing.
     ended_for: OnceLock<String>,
-    /// Where it runs.
-    pub(super) slot: OnceLock<u32>,
+    /// Where it runs, until that is another job's.
+    pub(super) slot: Mutex<Option<u32>>,
     /// The coordinator said that the lease is no longer held: what runs ends, and only a
     /// result that was there by then is told, for the record.
     pub(super) refused: CancellationToken,
@@ -260,6 +260,16 @@ impl AllHeld {
 
     pub(super) fn all(&self) -> Vec<Arc<Held>> {
         self.by_key.lock().values().cloned().collect()
+    }
+
+    /// Somebody wants these jobs to end.
+    pub(super) fn cancel(&self, leases: &[v1::Lease]) {
+        leases.iter().filter_map(|it| self.get(it)).for_each(|held| held.signals.cancel.cancel());
+    }
+
+    /// How many have not begun.
+    pub(super) fn in_line(&self) -> usize {
+        self.by_key.lock().values().filter(|held| !held.decided.load(Ordering::SeqCst)).count()
     }
 
     pub(super) fn leases(&self) -> Vec<v1::Lease> {

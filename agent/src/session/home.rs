@@ -1,5 +1,6 @@
 //! The agent's folder, and what an earlier incarnation left of it.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -7,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use steading_base::try_lock;
 use steading_cas::remove_tree;
 
@@ -24,6 +26,27 @@ pub(super) struct Home {
     /// What the value of [`TRACKING_VARIABLE`] begins with for everything that runs here.
     tracking: String,
     lock: File,
+    /// The folders of logs that jobs have: one for each lease at most.
+    logs: Mutex<BTreeSet<usize>>,
+}
+
+/// One job's, until it is dropped.
+#[derive(Debug)]
+pub(super) struct LogFolder<'a> {
+    home: &'a Home,
+    number: usize,
+}
+
+impl LogFolder<'_> {
+    pub(super) fn path(&self) -> PathBuf {
+        self.home.work.join("logs").join(self.number.to_string())
+    }
+}
+
+impl Drop for LogFolder<'_> {
+    fn drop(&mut self) {
+        self.home.logs.lock().remove(&self.number);
+    }
 }
 
 impl Home {
@@ -45,7 +68,8 @@ impl Home {
         let real =
             dir.canonicalize().with_context(|| format!("cannot find `{}`", dir.display()))?;
         let hash = blake3::hash(real.as_os_str().as_encoded_bytes()).to_hex();
-        Ok(Self { work, tracking: format!("steading_{}_", &hash[..16]), lock })
+        let tracking = format!("steading_{}_", &hash[..16]);
+        Ok(Self { work, tracking, lock, logs: Mutex::default() })
     }
 
     /// Ends what an earlier incarnation left running, and all that runs as one of the jobs'
@@ -89,9 +113,12 @@ impl Home {
         format!("{}{slot}.", self.tracking)
     }
 
-    /// Where the logs of a slot's job wait.
-    pub(super) fn logs(&self, slot: u32) -> PathBuf {
-        self.work.join("logs").join(slot.to_string())
+    /// Where the logs of a job wait, which may outlast its slot. The first that is free, so that few jobs use few.
+    pub(super) fn logs(&self) -> LogFolder<'_> {
+        let mut taken = self.logs.lock();
+        let number = (0..).zip(taken.iter()).take_while(|(at, number)| at == *number).count();
+        taken.insert(number);
+        LogFolder { home: self, number }
     }
 
     /// Keeps room for what jobs told.

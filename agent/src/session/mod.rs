@@ -4,6 +4,7 @@ mod attempt;
 mod cleared;
 mod contained;
 mod departure;
+mod ends;
 mod environment;
 mod fitness;
 mod held;
@@ -97,6 +98,7 @@ struct Agent {
     platform: Arc<Platform>,
     agents: Agents,
     held: AllHeld,
+    ends: ends::Ends,
     slots: Slots,
     limits: Limits,
     sight: Sight,
@@ -177,6 +179,7 @@ pub async fn run_until(
         agents,
         neighbours,
         held: AllHeld::default(),
+        ends: ends::Ends::default(),
         limits,
         library: Library::new(config.actions.clone(), &config.data_dir),
         containers: Containers::new(

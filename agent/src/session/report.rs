@@ -116,7 +116,7 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         () = held.left() => return give_back(agent, held, FailureClass::Preempted).await,
     };
     match reported {
-        Ok(Some(_)) => (),
+        Ok(Some(answer)) => agent.held.cancel(&answer.cancelling),
         Ok(None) => return give_back(agent, held, FailureClass::Cache).await,
         Err(status) if status.code() == Code::FailedPrecondition => {
             tracing::info!(job = held.lease.job_id, "report is refused: the lease is not held");

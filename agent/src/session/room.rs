@@ -280,7 +280,7 @@ impl Agent {
     async fn full_by(&self, look: Look) -> Option<(Arc<Held>, Usage)> {
         let folders = |slot| [self.home.slot(slot), self.home.engine(slot)];
         let running: Vec<(Arc<Held>, [PathBuf; 2])> = (self.held.all().into_iter())
-            .filter_map(|held| Some((held.clone(), folders(*held.slot.get()?))))
+            .filter_map(|held| Some((held.clone(), folders((*held.slot.lock())?))))
             .collect();
         let measure = move || {
             let used = |(held, folders): (_, [PathBuf; 2])| {
@@ -351,7 +351,7 @@ impl Agent {
     /// The same on a person's own machine, where nobody looked meanwhile.
     async fn own_full_disk(&self, held: &Held) -> Option<String> {
         let look = Look::at(&self.config.data_dir).ok().filter(Look::is_full)?;
-        let folder = self.home.slot(*held.slot.get()?);
+        let folder = self.home.slot((*held.slot.lock())?);
         let used = blocking(move || usage(&folder)).await.ok()?.ok()?;
         look.full_by(vec![((), used)]).map(|((), used)| of_a_full_disk(used))
     }

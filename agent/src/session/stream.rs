@@ -200,7 +200,7 @@ impl Session<'_> {
             Hear::Renewed(renewed) => self.renewed(renewed).await,
             Hear::Revoke(revoke) => self.refuse(&revoke.leases).await,
             Hear::Cancel(cancel) => {
-                self.cancel(cancel.lease.iter());
+                self.agent.held.cancel(cancel.lease.as_slice());
                 if let Some(held) =
                     cancel.lease.filter(|_| cancel.force).and_then(|it| self.agent.held.get(&it))
                 {
@@ -224,7 +224,7 @@ impl Session<'_> {
                 held.refuse().await;
             }
         }
-        self.cancel(welcome.cancelling.iter());
+        self.agent.held.cancel(&welcome.cancelling);
         self.agent.ordered(welcome.empty);
         // At once: a pool takes an agent that is there for proof of its template.
         self.tell_if_unfit()?;
@@ -274,14 +274,6 @@ impl Session<'_> {
         for lease in leases {
             if let Some(held) = self.agent.held.get(lease) {
                 held.refuse().await;
-            }
-        }
-    }
-
-    fn cancel<'l>(&self, leases: impl Iterator<Item = &'l v1::Lease>) {
-        for lease in leases {
-            if let Some(held) = self.agent.held.get(lease) {
-                held.signals.cancel.cancel();
             }
         }
     }

@@ -109,7 +109,7 @@ impl Agents for Coordinator {
     ) -> Reply<v1::CompleteAttemptResponse> {
         let report = Event::Completed(Box::new(request.into_inner()));
         self.events.send(report).await.unwrap_or_default();
-        Ok(Response::new(v1::CompleteAttemptResponse {}))
+        Ok(Response::new(v1::CompleteAttemptResponse::default()))
     }
 
     async fn release_lease(

@@ -35,12 +35,14 @@ pub struct Explainer<'a> {
     connected: &'a BTreeSet<(AgentId, Incarnation)>,
     /// Who gets no offers for a while, and what they said.
     declined: Option<&'a BTreeMap<AgentId, String>>,
+    /// Slots of each agent that do not count as room.
+    kept_back: u32,
     lanes: BTreeMap<Lane, Wait>,
 }
 
 impl<'a> Explainer<'a> {
     pub fn new(state: &'a State, connected: &'a BTreeSet<(AgentId, Incarnation)>) -> Self {
-        Self { state, connected, declined: None, lanes: BTreeMap::new() }
+        Self { state, connected, declined: None, kept_back: 0, lanes: BTreeMap::new() }
     }
 
     /// Whether the agent that has the job is not connected.
@@ -55,6 +57,12 @@ impl<'a> Explainer<'a> {
         Self { declined: Some(declined), ..self }
     }
 
+    /// So many slots of each agent are given out only now and then.
+    #[must_use]
+    pub fn kept_back(self, kept_back: u32) -> Self {
+        Self { kept_back, ..self }
+    }
+
     /// What the job waits for, without its place in the queue; `None` where it does not wait.
     pub fn wait(&mut self, job: &Job) -> Option<Wait> {
         if !job.is_queued() {
@@ -66,9 +74,11 @@ impl<'a> Explainer<'a> {
             return Some(wait);
         }
         let lane = Lane { bounded: None, ..Lane::of(job) };
-        let (state, connected, declined) = (self.state, self.connected, self.declined);
+        let Self { state, connected, declined, kept_back, .. } = *self;
         let wait = self.lanes.entry(lane).or_insert_with_key(|lane| {
-            state.hopeless(lane).unwrap_or_else(|| state.capacity(lane, connected, declined))
+            state
+                .hopeless(lane)
+                .unwrap_or_else(|| state.capacity(lane, connected, declined, kept_back))
         });
         if !wait.is_hopeless() && state.is_at_max_parallel(job) {
             return Some(Wait::MaxParallel { max: job.definition.max_parallel });
@@ -226,6 +236,7 @@ impl State {
         lane: &Lane,
         connected: &BTreeSet<(AgentId, Incarnation)>,
         declined: Option<&BTreeMap<AgentId, String>>,
+        kept_back: u32,
     ) -> Wait {
         let least = lacks::least(self, lane);
         let able: Vec<&Agent> = self
@@ -248,8 +259,9 @@ impl State {
         if here.is_empty() {
             return Wait::NotConnected { agents: names(&taking) };
         }
-        let has_room =
-            |agent: &&Agent| self.free_slots(agent) > 0 && lane.resources.fits(self.room(agent));
+        let has_room = |agent: &&Agent| {
+            self.free_slots(agent) > kept_back && lane.resources.fits(self.room(agent))
+        };
         let room: Vec<&Agent> = here.iter().copied().filter(has_room).collect();
         let why = |agent: &&Agent| declined.and_then(|declined| declined.get(&agent.id));
         if room.iter().any(|agent| why(agent).is_none()) {

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State};
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, shortened};
 use steading_model::{
-    AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, Provisioning,
-    Resources, RunId, Space, StepCounts,
+    AgentId, Conclusion, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation,
+    Provisioning, Resources, RunId, Space, StepCounts,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
@@ -128,6 +128,11 @@ impl Agents for AgentsService {
         let covered = self.durable_logs(&caller, lease, &outcome).await?;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         self.sessions.losses.note(&self.replica.view(), lease, outcome.class);
+        if let Some(job) = self.replica.view().leased_job(lease) {
+            self.sessions.short_jobs.note_end(&job.definition.key);
+        }
+        let holder =
+            self.replica.view().holder(lease).filter(|_| outcome.conclusion != Conclusion::Success);
         let synced = self.finish_logs(lease, covered);
         let proposal = Proposal::CompleteAttempt { lease, outcome: outcome.clone() };
         let (synced, proposed) = tokio::join!(synced, self.replica.propose(proposal));
@@ -145,7 +150,12 @@ impl Agents for AgentsService {
             Err(error) => return Err(error.into()),
         }
         synced?;
-        Ok(Response::new(v1::CompleteAttemptResponse {}))
+        let state = self.replica.view();
+        let held = holder.into_iter().flat_map(|(agent, _)| state.leases_of(agent));
+        let cancelling = held.filter_map(|job| job.lease()).filter(|it| state.is_cancelling(*it));
+        Ok(Response::new(v1::CompleteAttemptResponse {
+            cancelling: cancelling.map(convert::wire_lease).collect(),
+        }))
     }
 
     #[tracing::instrument(name = "lease.release", skip_all, fields(work))]

@@ -144,7 +144,8 @@ pub(super) fn explain(
 ) -> Vec<v1::JobExplanation> {
     let (connected, declined, growing) =
         (waits.connected(state), waits.declined(), waits.growing());
-    let mut explainer = Explainer::new(state, &connected).declined(&declined);
+    let kept_back = waits.sessions.short_jobs.slots;
+    let mut explainer = Explainer::new(state, &connected).declined(&declined).kept_back(kept_back);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
         named.is_empty() || is_id || key.eq_ignore_ascii_case(named) || is_meant(named, key, name)

@@ -138,7 +138,7 @@ pub(super) fn open(
     let farm = Farm {
         replica: replica.clone(),
         documents: Arc::new(Documents::new(front, sealer, config.alone.clone())),
-        sessions: Arc::default(),
+        sessions: Arc::new(Sessions::new(config.slots_for_short_jobs)),
         pools: Told::default(),
         silent: Arc::default(),
     };

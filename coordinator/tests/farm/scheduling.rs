@@ -60,6 +60,30 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
 }
 
 #[tokio::test]
+async fn who_reports_a_failed_leg_hears_in_the_answer_which_of_its_others_are_to_end() {
+    const LEGS: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, strategy: {matrix: {n: [1, 2]}}, steps: [run: 'true']}, \
+                        b: {runs-on: ubuntu-latest, steps: [run: 'true']}}";
+    let dir = tempfile::tempdir().unwrap();
+    let farm = Farm::start(dir.path()).await;
+    let mut agent = Agent::join(&farm, "a").await;
+    farm.submit("r1", LEGS).await;
+    let mut leases = Vec::new();
+    for _job in 0..3 {
+        leases.extend(agent.offer().await.lease);
+    }
+    leases.sort_by_key(|lease| lease.job_id);
+    let failed = v1::CompleteAttemptRequest {
+        lease: Some(leases[0]),
+        conclusion: Failure.into(),
+        failure_class: v1::FailureClass::User.into(),
+        ..Default::default()
+    };
+    let answer = agent.client.complete_attempt(failed).await.unwrap().into_inner();
+    assert_eq!(answer.cancelling, [leases[1]]);
+    farm.stop().await;
+}
+
+#[tokio::test]
 async fn a_run_of_which_nothing_runs_says_by_one_job_that_the_agents_are_busy() {
     const FIVE: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, strategy: {matrix: {n: [1, 2, 3, 4, 5]}}, steps: [run: 'true']}}";
     let dir = tempfile::tempdir().unwrap();

@@ -58,9 +58,10 @@ const FINISHED_RUNS_KEPT: usize = 100;
 /// Blobs that a farm of one keeps.
 const STORE_BYTES_MAX: u64 = 10 << 30;
 
-/// Leases that the one agent holds ahead for each slot: while short jobs run, the ends
-/// of those before and the starts of those after are committed several at a time.
+/// Leases that the one agent holds ahead for each slot, and so many more while jobs are short: then the ends
+/// of those before and the starts of those after are committed many at a time.
 const LEASES_AHEAD_PER_SLOT: u32 = 3;
+const LEASES_FOR_SHORT_JOBS: u32 = 24;
 
 /// Longest process id in a lock file, bytes.
 const PID_BYTES_MAX: u64 = 20;
@@ -98,7 +99,10 @@ impl AgentOptions {
             takes: steading_model::Takes::Ordinary,
             slots: self.slots,
             limits: None,
-            leases_ahead: self.slots.saturating_mul(LEASES_AHEAD_PER_SLOT),
+            leases_ahead: self
+                .slots
+                .saturating_mul(LEASES_AHEAD_PER_SLOT)
+                .saturating_add(LEASES_FOR_SHORT_JOBS),
             data_dir,
             blobs: steading_agent::BlobsSetting::Shared(store),
             user: self.user,
@@ -161,6 +165,7 @@ impl Farm {
         config.sources_are_local = true;
         let resources = resources();
         config.alone = Some(Alone { resources: Some(resources), ..alone });
+        config.slots_for_short_jobs = LEASES_FOR_SHORT_JOBS;
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
         // A person's own disk: its owner knows how full it may be.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);

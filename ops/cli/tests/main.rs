@@ -22,6 +22,7 @@ mod engine_lost;
 mod farm;
 mod id_token;
 mod identity;
+mod in_a_row;
 mod json;
 mod laptop;
 mod logs;

@@ -1,0 +1,66 @@
+//! The ends of short jobs are told together, so that their results share a sync and an entry of the log.
+//!
+//! Only while so many other jobs wait here for a place that none stands idle for it: an agent that holds no leases ahead,
+//! and the last jobs of a run, tell at once.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// Most ends that are told together.
+const GATHERED_MAX: usize = 16;
+
+/// So many jobs have to wait for a place: enough to go on with until the next ones are offered.
+const IN_LINE_MIN: usize = 8;
+
+/// Longest that an end waits for others; that of a job which took so long waits for none.
+const WAIT_MAX: Duration = Duration::from_millis(25);
+
+/// How many ends wait, and what lets them go.
+#[derive(Debug, Default)]
+pub(super) struct Ends(Mutex<(usize, CancellationToken)>);
+
+impl Ends {
+    /// Waits until a job's end is to be told. `took`: how long the job did; `in_line`: how many have not begun.
+    pub(super) async fn gather(&self, took: Duration, in_line: usize) {
+        let (is_last, go) = {
+            let (count, go) = &mut *self.0.lock();
+            if go.is_cancelled() {
+                (*count, *go) = Default::default();
+            }
+            *count += 1;
+            (*count >= GATHERED_MAX || took >= WAIT_MAX || in_line < IN_LINE_MIN, go.clone())
+        };
+        if !is_last {
+            let _ = tokio::time::timeout(WAIT_MAX, go.cancelled()).await;
+        }
+        go.cancel();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_end_waits_only_while_others_keep_the_places_busy_and_never_for_long() {
+        let ends = Ends::default();
+        for (in_line, waited) in [
+            (&[IN_LINE_MIN - 1][..], Duration::ZERO),
+            (&[IN_LINE_MIN; GATHERED_MAX], Duration::ZERO),
+            (&[IN_LINE_MIN; GATHERED_MAX - 1], WAIT_MAX),
+            (&[IN_LINE_MIN, IN_LINE_MIN, 0], Duration::ZERO),
+            (&[0, IN_LINE_MIN], WAIT_MAX),
+        ] {
+            let began = Instant::now();
+            join_all(in_line.iter().map(|it| ends.gather(Duration::ZERO, *it))).await;
+            assert_eq!(began.elapsed(), waited, "{in_line:?}");
+        }
+        assert!(ends.gather(WAIT_MAX, IN_LINE_MIN).now_or_never().is_some(), "a long job's");
+    }
+}
