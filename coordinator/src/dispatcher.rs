@@ -68,7 +68,7 @@ impl Dispatcher {
     /// How many of these, from the first on, take no slot that is kept for short jobs.
     fn within_bounds(&self, state: &State, chosen: &[Assignment]) -> usize {
         let takes_one = |(it, before): (&Assignment, u32)| {
-            let kept = self.sessions.short_jobs.kept_from(&state.job(it.job)?.definition.key);
+            let kept = self.sessions.short_jobs.kept_from(Some(&state.job(it.job)?.definition.key));
             Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + before)
         };
         chosen.iter().zip(0..).take_while(|it| takes_one(*it) != Some(true)).count()
@@ -85,12 +85,26 @@ impl Dispatcher {
         if state.queue_len() == 0 {
             return false;
         }
+        // A pass that filled slots which nobody gets would keep room for a large job that is not the next.
+        let max = match self.sessions.short_jobs.kept_from(None) {
+            0 => usize::MAX,
+            kept => {
+                let agents = agents.iter().filter_map(|(id, _)| state.agent(*id));
+                agents.map(|it| state.free_slots(it).saturating_sub(kept) as usize).sum()
+            }
+        };
         let mut assignments = {
             let mut memory = self.memory.lock();
             memory.avoided = self.sessions.losses.avoided();
             memory.avoided.extend(self.sessions.unfit().into_keys());
             let now = self.clock.lock().now();
-            placement::place(&state, now, &agents, ASSIGNMENTS_PER_PROPOSAL_MAX, &mut memory)
+            placement::place(
+                &state,
+                now,
+                &agents,
+                max.min(ASSIGNMENTS_PER_PROPOSAL_MAX),
+                &mut memory,
+            )
         };
         assignments.truncate(self.within_bounds(&state, &assignments));
         if assignments.is_empty() {

@@ -33,10 +33,11 @@ impl ShortJobs {
         ends.truncate(self.slots as usize);
     }
 
-    /// How many of them a job of this key does not get now.
-    pub(crate) fn kept_from(&self, key: &str) -> u32 {
+    /// How many of them a job of this key does not get now; without one, how many no job gets.
+    pub(crate) fn kept_from(&self, key: Option<&str>) -> u32 {
         let (ends, now) = (self.ends.lock(), Instant::now());
-        self.slots - ends.iter().filter(|(at, of)| now - *at < JUST && of == key).count() as u32
+        let just = ends.iter().filter(|(at, of)| now - *at < JUST && key.is_none_or(|it| it == of));
+        self.slots - just.count() as u32
     }
 }
 
@@ -48,11 +49,12 @@ mod tests {
     async fn each_end_frees_a_slot_for_a_moment_and_for_its_own_matrix() {
         let short = ShortJobs::new(3);
         for kept in [3, 2, 1, 0, 0] {
-            assert_eq!((short.kept_from("lint"), short.kept_from("build")), (kept, 3));
+            let keys = [Some("lint"), Some("build"), None];
+            assert_eq!(keys.map(|key| short.kept_from(key)), [kept, 3, kept]);
             short.note_end("lint");
         }
         tokio::time::advance(JUST).await;
         short.note_end("lint");
-        assert_eq!(short.kept_from("lint"), 2);
+        assert_eq!(short.kept_from(Some("lint")), 2);
     }
 }

@@ -1,6 +1,7 @@
 //! Short jobs, one after the other in one slot: they use the same folders and files again, and find nothing of each other.
 
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -102,12 +103,15 @@ fn behind_a_long_job_only_three_have_leases_though_short_ones_came_before() {
         command.arg("--verbose").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(child.id().try_into().unwrap());
     let mut explained = String::new();
+    let told = |said: &str| said.matches("the one agent that could run it is full").count();
     let ask = || {
-        explained = place.run(&["explain", "--data-dir", "data"]).out;
+        // The end of a short one may be on its way, or the lease that follows it.
+        let began = Instant::now();
+        while told(&explained) != 6 && began.elapsed() < Duration::from_secs(60) {
+            explained = place.run(&["explain", "--data-dir", "data"]).out;
+        }
         kill(pid, Signal::SIGINT).unwrap();
     };
     wait_for(child, &["begun 2"], ask).ended(130);
-    // A short one may not have been heard of yet.
-    let waiting = explained.matches("the one agent that could run it is full").count();
-    assert!(waiting >= 6, "{explained}");
+    assert_eq!(told(&explained), 6, "{explained}");
 }
