@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_core::{Assignment, Effect, Proposal, State, placement};
-use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
+use steading_core::{Effect, Proposal, placement};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -65,15 +64,6 @@ impl Dispatcher {
         }
     }
 
-    /// How many of these, from the first on, take no slot that is kept for short jobs.
-    fn within_bounds(&self, state: &State, chosen: &[Assignment]) -> usize {
-        let takes_one = |(it, before): (&Assignment, u32)| {
-            let kept = self.sessions.short_jobs.kept_from(Some(&state.job(it.job)?.definition.key));
-            Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + before)
-        };
-        chosen.iter().zip(0..).take_while(|it| takes_one(*it) != Some(true)).count()
-    }
-
     /// One batch. Whether another one is worth trying at once: something was granted, or
     /// what was chosen was overtaken, and others of the queue may do.
     async fn place(&self) -> bool {
@@ -85,28 +75,13 @@ impl Dispatcher {
         if state.queue_len() == 0 {
             return false;
         }
-        // A pass that filled slots which nobody gets would keep room for a large job that is not the next.
-        let max = match self.sessions.short_jobs.kept_from(None) {
-            0 => usize::MAX,
-            kept => {
-                let agents = agents.iter().filter_map(|(id, _)| state.agent(*id));
-                agents.map(|it| state.free_slots(it).saturating_sub(kept) as usize).sum()
-            }
-        };
-        let mut assignments = {
+        let assignments = {
             let mut memory = self.memory.lock();
             memory.avoided = self.sessions.losses.avoided();
             memory.avoided.extend(self.sessions.unfit().into_keys());
             let now = self.clock.lock().now();
-            placement::place(
-                &state,
-                now,
-                &agents,
-                max.min(ASSIGNMENTS_PER_PROPOSAL_MAX),
-                &mut memory,
-            )
+            self.sessions.short_jobs.place(&state, now, &agents, &mut memory)
         };
-        assignments.truncate(self.within_bounds(&state, &assignments));
         if assignments.is_empty() {
             return false;
         }

@@ -4,10 +4,14 @@
 //! passed by no other, whatever its priority, and counts as an attempt where it is cancelled. So there is one more for each
 //! leg of the same key that has just ended. Where the legs of one matrix turn from short to long, these have them all the same.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_core::placement::{self, Memory};
+use steading_core::{Assignment, State};
+use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
+use steading_model::{AgentId, Incarnation, Timestamp};
 use tokio::time::Instant;
 
 /// For so long an end counts: longer than an agent gathers them.
@@ -33,11 +37,33 @@ impl ShortJobs {
         ends.truncate(self.slots as usize);
     }
 
-    /// How many of them a job of this key does not get now; without one, how many no job gets.
-    pub(crate) fn kept_from(&self, key: Option<&str>) -> u32 {
+    /// One batch of [`placement::place`], up to the first job that would take a slot which is kept from it.
+    pub(crate) fn place(
+        &self,
+        state: &State,
+        now: Timestamp,
+        agents: &BTreeSet<(AgentId, Incarnation)>,
+        memory: &mut Memory,
+    ) -> Vec<Assignment> {
+        let before = (self.slots > 0).then(|| memory.clone());
+        let chosen = placement::place(state, now, agents, ASSIGNMENTS_PER_PROPOSAL_MAX, memory);
+        let Some(before) = before else { return chosen };
+        let takes_one = |(it, ahead): (&Assignment, u32)| {
+            let kept = self.kept_from(&state.job(it.job)?.definition.key);
+            Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + ahead)
+        };
+        let Some(max) = chosen.iter().zip(0..).position(|it| takes_one(it) == Some(true)) else {
+            return chosen;
+        };
+        // Behind that one the pass may have come to a large job, and kept room for it although it is not the next.
+        *memory = before;
+        placement::place(state, now, agents, max, memory)
+    }
+
+    /// How many of them a job of this key does not get now.
+    fn kept_from(&self, key: &str) -> u32 {
         let (ends, now) = (self.ends.lock(), Instant::now());
-        let just = ends.iter().filter(|(at, of)| now - *at < JUST && key.is_none_or(|it| it == of));
-        self.slots - just.count() as u32
+        self.slots - ends.iter().filter(|(at, of)| now - *at < JUST && of == key).count() as u32
     }
 }
 
@@ -49,12 +75,37 @@ mod tests {
     async fn each_end_frees_a_slot_for_a_moment_and_for_its_own_matrix() {
         let short = ShortJobs::new(3);
         for kept in [3, 2, 1, 0, 0] {
-            let keys = [Some("lint"), Some("build"), None];
-            assert_eq!(keys.map(|key| short.kept_from(key)), [kept, 3, kept]);
+            assert_eq!((short.kept_from("lint"), short.kept_from("build")), (kept, 3));
             short.note_end("lint");
         }
         tokio::time::advance(JUST).await;
         short.note_end("lint");
-        assert_eq!(short.kept_from(Some("lint")), 2);
+        assert_eq!(short.kept_from("lint"), 2);
+    }
+
+    #[cfg(feature = "testkit")]
+    #[tokio::test(start_paused = true)]
+    async fn a_large_job_does_not_pass_those_from_which_slots_were_kept() {
+        for ends_of_another_matrix in [0, 3] {
+            let mut stage = steading_core::testkit::Stage::default();
+            stage.tell(
+                "0s  agent A1 slots=5 cpu=4000
+                 0s  admit R1 a(cpu=1000) b(cpu=1000) c(cpu=1000) d(cpu=1000) large(cpu=4000)
+                 0s  assign job-1 agent-1 job-2 agent-1",
+            );
+            let agent = stage.state.agent(AgentId::from_counter(1)).unwrap();
+            let agents = BTreeSet::from([(agent.id, agent.incarnation)]);
+            let long_after = Timestamp::from_ms(stage.state.now().as_ms() + 131_000);
+            let (short, mut memory) = (ShortJobs::new(3), Memory::default());
+            (0..ends_of_another_matrix).for_each(|_| short.note_end("other"));
+            let mut next = |state: &State| {
+                let chosen = short.place(state, long_after, &agents, &mut memory);
+                Vec::from_iter(chosen.iter().map(|it| it.job.counter()))
+            };
+
+            assert_eq!(next(&stage.state), [0; 0]);
+            stage.tell("131s  complete L1 success");
+            assert_eq!(next(&stage.state), [3], "{ends_of_another_matrix} ends");
+        }
     }
 }
