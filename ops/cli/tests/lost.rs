@@ -181,7 +181,14 @@ impl<'e> Farm<'e> {
         let lists: [&[&str]; 3] =
             [&["ps", "-aq"], &["network", "ls", "-q"], &["volume", "ls", "-q"]];
         let all = self.agents.iter().flat_map(|(name, _)| lists.map(|list| self.of(name, list)));
-        all.collect()
+        // Docker 20.10 that was killed goes on listing a few containers which it has removed
+        // (`findings/docker-lists-a-removed-container-after-its-restart.sh`).
+        let is_unknown = |id: &str| {
+            let said = self.engine.command(&["inspect", id]).output().unwrap().stderr;
+            String::from_utf8_lossy(&said).to_lowercase().contains("no such object")
+        };
+        let all = String::from_iter(all);
+        Vec::from_iter(all.lines().filter(|id| !is_unknown(id))).join(" ")
     }
 }
 
