@@ -52,10 +52,14 @@ impl ShortJobs {
             let kept = self.kept_from(&state.job(it.job)?.definition.key);
             Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + ahead)
         };
-        let Some(max) = chosen.iter().zip(0..).position(|it| takes_one(it) == Some(true)) else {
-            return chosen;
+        let rows = agents.iter().filter_map(|(id, _)| state.agent(*id));
+        let for_all: u32 = rows.map(|it| state.free_slots(it).saturating_sub(self.slots)).sum();
+        let max = match chosen.iter().zip(0..).position(|it| takes_one(it) == Some(true)) {
+            Some(first) => first,
+            None if chosen.len() < for_all as usize => return chosen,
+            None => chosen.len(),
         };
-        // Behind that one the pass may have come to a large job, and kept room for it although it is not the next.
+        // With only kept slots left the pass may have come to a large job, and kept room for it although it is not the next.
         *memory = before;
         placement::place(state, now, agents, max, memory)
     }
@@ -69,6 +73,8 @@ impl ShortJobs {
 
 #[cfg(test)]
 mod tests {
+    use steading_core::testkit::Stage;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -83,29 +89,66 @@ mod tests {
         assert_eq!(short.kept_from("lint"), 2);
     }
 
-    #[cfg(feature = "testkit")]
+    /// An agent with two slots for all, and three that are kept.
+    struct Machine(Stage, ShortJobs, Memory);
+
+    impl Machine {
+        /// The first two of these jobs have its leases.
+        fn running(jobs: &str) -> Self {
+            let mut stage = Stage::default();
+            stage.tell(&format!(
+                "0s  agent A1 slots=5 cpu=4000
+                 0s  admit R1 {jobs}
+                 0s  assign job-1 agent-1 job-2 agent-1"
+            ));
+            Self(stage, ShortJobs::new(3), Memory::default())
+        }
+
+        /// The numbers of the jobs that get a lease, when those of the start have waited for long.
+        fn next(&mut self, long_after: Timestamp) -> Vec<u64> {
+            let Self(Stage { state, .. }, short, memory) = self;
+            let agent = state.agent(AgentId::from_counter(1)).unwrap();
+            let agents = BTreeSet::from([(agent.id, agent.incarnation)]);
+            let chosen = short.place(state, long_after, &agents, memory);
+            chosen.iter().map(|it| it.job.counter()).collect()
+        }
+
+        fn in_131_s(&self) -> Timestamp {
+            Timestamp::from_ms(self.0.state.now().as_ms() + 131_000)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_gets_a_kept_slot_when_one_of_its_key_has_ended() {
+        let mut machine = Machine::running("a b c d");
+        let now = machine.0.state.now();
+        assert_eq!(machine.next(now), [0; 0]);
+        machine.1.note_end("c");
+        assert_eq!(machine.next(now), [3]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_large_job_does_not_pass_those_from_which_slots_were_kept() {
         for ends_of_another_matrix in [0, 3] {
-            let mut stage = steading_core::testkit::Stage::default();
-            stage.tell(
-                "0s  agent A1 slots=5 cpu=4000
-                 0s  admit R1 a(cpu=1000) b(cpu=1000) c(cpu=1000) d(cpu=1000) large(cpu=4000)
-                 0s  assign job-1 agent-1 job-2 agent-1",
-            );
-            let agent = stage.state.agent(AgentId::from_counter(1)).unwrap();
-            let agents = BTreeSet::from([(agent.id, agent.incarnation)]);
-            let long_after = Timestamp::from_ms(stage.state.now().as_ms() + 131_000);
-            let (short, mut memory) = (ShortJobs::new(3), Memory::default());
-            (0..ends_of_another_matrix).for_each(|_| short.note_end("other"));
-            let mut next = |state: &State| {
-                let chosen = short.place(state, long_after, &agents, &mut memory);
-                Vec::from_iter(chosen.iter().map(|it| it.job.counter()))
-            };
+            let mut machine =
+                Machine::running("a(cpu=1000) b(cpu=1000) c(cpu=1000) d(cpu=1000) large(cpu=4000)");
+            let long_after = machine.in_131_s();
+            (0..ends_of_another_matrix).for_each(|_| machine.1.note_end("other"));
 
-            assert_eq!(next(&stage.state), [0; 0]);
-            stage.tell("131s  complete L1 success");
-            assert_eq!(next(&stage.state), [3], "{ends_of_another_matrix} ends");
+            assert_eq!(machine.next(long_after), [0; 0]);
+            machine.0.tell("131s  complete L1 success");
+            assert_eq!(machine.next(long_after), [3], "{ends_of_another_matrix} ends");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nor_an_urgent_one_that_fitted_nowhere_while_only_kept_slots_were_free() {
+        let mut machine = Machine::running("a(cpu=2000) b(cpu=2000) large(cpu=4000)");
+        let long_after = machine.in_131_s();
+        machine.0.tell("130s  admit R2 urgent(cpu=1000) priority=9");
+
+        assert_eq!(machine.next(long_after), [0; 0]);
+        machine.0.tell("131s  complete L1 success");
+        assert_eq!(machine.next(long_after), [4]);
     }
 }
