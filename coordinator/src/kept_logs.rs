@@ -147,13 +147,23 @@ pub(crate) async fn run(
         while pending.len() > PENDING_MAX {
             pending.pop_first();
         }
-        // Jobs may end faster than one go in a period takes them, and `stead run` lives for one period.
-        loop {
-            let before = pending.len();
-            pass(&replica, &documents, &logs, &mut pending, &mut last).await;
-            if before - pending.len() <= PASS_MAX / 2 {
-                break;
-            }
+        passes(&replica, &documents, &logs, &mut pending, &mut last).await;
+    }
+}
+
+/// For as long as many are due: jobs may end faster than one go in a period takes them, and `stead run` lives for one period.
+async fn passes(
+    replica: &Replica,
+    documents: &Arc<Documents>,
+    logs: &Arc<Logs>,
+    pending: &mut BTreeSet<(RunId, Work)>,
+    last: &mut Option<(RunId, Work)>,
+) {
+    loop {
+        let before = pending.len();
+        pass(replica, documents, logs, pending, last).await;
+        if before - pending.len() <= PASS_MAX / 2 {
+            return;
         }
     }
 }
@@ -353,10 +363,13 @@ fn of(work: Work) -> String {
 
 #[cfg(all(test, feature = "testkit"))]
 mod tests {
+    use steading_cas::{ActionCache, Store, StoreOptions};
     use steading_core::testkit::{Stage, digest};
     use steading_model::JobId;
 
     use super::*;
+    use crate::intake::secrets::Sealer;
+    use crate::replica::{Options, Started};
 
     #[test]
     fn the_files_of_every_attempt_that_failed_go_when_there_is_no_room() {
@@ -375,5 +388,35 @@ mod tests {
             let fate = |keeps| fate(&stage.state, RunId::from_counter(1), work, keeps);
             assert_eq!([fate(true), fate(false)], [want, named], "job {job}");
         }
+    }
+
+    #[tokio::test]
+    async fn one_look_takes_all_that_is_due_though_that_is_more_than_one_go() {
+        let dir = tempfile::tempdir().unwrap();
+        let Started { replica, thread, .. } =
+            Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
+        replica.read_barrier().await.unwrap();
+        replica.propose(Stage::at_level(0).proposal_of("admit R1 a")).await.unwrap();
+        let store = Store::open(
+            &dir.path().join("cas"),
+            StoreOptions { bytes_max: 1 << 20, durable: false },
+        )
+        .unwrap();
+        let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        let documents =
+            Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
+        let logs = Arc::new(Logs::open(&dir.path().join("logs")).unwrap());
+        // Of jobs that the run has no more.
+        for job in 2..3 * PASS_MAX as u64 {
+            let work = Work { job: JobId::from_counter(job), attempt: 1 };
+            logs.append(RunId::from_counter(1), work, 0, 0, b"said", false).unwrap();
+            logs.close(work);
+        }
+
+        passes(&replica, &documents, &logs, &mut logs.attempts().unwrap(), &mut None).await;
+
+        assert_eq!(logs.attempts().unwrap().len(), 0);
+        replica.stop();
+        thread.join().unwrap();
     }
 }

@@ -72,16 +72,21 @@ impl Signs {
                     .insert(peer, unsigned.get(&peer).map_or(1, |it| it.saturating_add(1)));
             } else if self.found.get(&peer) != Some(&(sign, true))
                 && let Ok(found) = origin.object(&[FOLDER, &storage_id, &name(sign)]).await
-                // Where it cannot write, nor may the others, whose signs somebody has removed.
-                && (found.is_some() || self.put.is_some())
             {
-                self.found.insert(peer, (sign, found.is_some()));
+                self.note(peer, sign, found.is_some());
             }
         }
         let has_none = |peer| self.unsigned.get(&peer).is_some_and(|it| *it > UNSIGNED_LOOKS_MAX);
         self.found.retain(|peer, _| membership.contains(*peer) && !has_none(*peer));
         *peers.elsewhere.lock() = self.found.iter().filter(|it| !it.1.1).map(|it| *it.0).collect();
         *peers.apart.lock() = self.apart(peers.me().id, &membership.voters, is_well);
+    }
+
+    fn note(&mut self, peer: u64, sign: u64, is_there: bool) {
+        // Where it cannot write, nor may the others, whose signs somebody has removed.
+        if is_there || self.put.is_some() {
+            self.found.insert(peer, (sign, is_there));
+        }
     }
 
     /// `is_well`: whether a peer answers, and says nothing against its own store.
@@ -148,6 +153,16 @@ mod tests {
             let signs = Signs { found, ..Signs::default() };
             let apart = signs.apart(1, voters, |id| id != 3);
             assert_eq!(apart.map(|it| it.is_outvoted), want, "{voters:?} {signs:?}");
+        }
+    }
+
+    #[test]
+    fn a_store_that_takes_no_sign_is_no_copy_for_lacking_those_of_the_others() {
+        for (put, is_apart) in [(None, false), (Some((1, Instant::now())), true)] {
+            let mut signs = Signs { put, ..Signs::default() };
+            signs.note(2, 7, false);
+            signs.note(3, 7, false);
+            assert_eq!(signs.apart(1, &[1, 2, 3], |_| true).is_some(), is_apart);
         }
     }
 }
