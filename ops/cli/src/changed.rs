@@ -8,14 +8,17 @@ use crate::find::repository_of;
 use crate::played::git;
 
 /// From the source's root. Each may have several lines, as `git diff --name-only` prints them; one that is only `here` is
-/// meant from there, and a folder stands for all that is in it, or that git knows to have been.
-pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> {
+/// meant from there, and a folder stands for all that is in it, or that git knows to have been. What lies outside
+/// the source is no change of it. None where nothing is said.
+pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<String>> {
+    said.first()?;
     let known = LazyCell::new(|| files_in(source));
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
         let path = resolved(&meant(&line, source, here));
+        // A folder above the source has all of it.
+        let path = if source.starts_with(&path) { source.to_owned() } else { path };
         let Some(name) = path.strip_prefix(source).ok().filter(|_| !line.is_empty()) else {
-            all.push(line);
             continue;
         };
         let name = name.to_string_lossy().into_owned();
@@ -40,7 +43,7 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> 
             all.push(if is_folder.unwrap_or(line.ends_with('/')) { folder } else { name });
         }
     }
-    all
+    Some(all)
 }
 
 /// What git knows of there, also in the last commit if there is one.
@@ -58,7 +61,11 @@ fn meant(line: &str, source: &Path, here: &Path) -> PathBuf {
     }
     // Git names them from the top of the repository, of which the source may be a folder.
     let from_top = repository_of(source).map(|top| top.join(line));
-    from_top.filter(|it| !there.exists() && it.starts_with(source)).unwrap_or(there)
+    // Of a file that is gone, the folders that are left tell.
+    let gone = |path: &Path| path.ancestors().take_while(|it| !it.exists()).count();
+    let is_meant =
+        |it: &PathBuf| !there.exists() && (it.starts_with(source) || gone(it) < gone(&there));
+    from_top.filter(is_meant).unwrap_or(there)
 }
 
 /// Without `..` and links, also where it is gone. But for its last part, which may be a link that has changed.

@@ -421,7 +421,7 @@ pub fn not_started(
     request: &v1::SubmitRequest,
     has_payload: bool,
     triggers: &[Trigger],
-    changed: &[String],
+    changed: Option<&[String]>,
 ) -> Option<NoMatch> {
     let payload = serde_json::from_slice(&request.event_payload).ok().filter(|_| has_payload);
     let payload: Value = payload.unwrap_or_default();
@@ -436,7 +436,7 @@ pub fn not_started(
         name: &request.event_name,
         activity: text("/action"),
         git_ref,
-        changed: (!changed.is_empty()).then_some(changed),
+        changed,
         workflow: text("/workflow_run/name"),
     };
     event::matches(&event, triggers).err()

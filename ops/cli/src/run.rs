@@ -194,15 +194,16 @@ async fn on_farm(
     let request = prepared.with_source(&tree);
     let here = std::env::current_dir()?;
     let changed = crate::changed::paths(&args.changed, &source, &here);
-    let not_started =
-        |on: &[_]| played::not_started(&request, args.event_payload.is_some(), on, &changed);
+    let not_started = |on: &[_]| {
+        played::not_started(&request, args.event_payload.is_some(), on, changed.as_deref())
+    };
     let others = || {
         let is_other = |it: &find::Found| it.source == source && it.name != request.file;
         let all = find::parsed(&here)
             .filter(|(found, it)| is_other(found) && not_started(&it.on).is_none());
         Some(names(&Vec::from_iter(all.map(|(found, _)| found)))).filter(|it| !it.is_empty())
     };
-    let heeds_filters = args.event.is_some() || !changed.is_empty();
+    let heeds_filters = args.event.is_some() || changed.is_some();
     let why_not = not_started(&triggers);
     let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
     if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {

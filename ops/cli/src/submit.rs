@@ -67,7 +67,7 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
         () = signals.next() => return Ok(Ended::Interrupted),
     };
     // Any branch may be tried; under another event, or without its tag, steps lack what they look at.
-    if let Some(why) = played::not_started(&request, event.payload.is_some(), &triggers, &[])
+    if let Some(why) = played::not_started(&request, event.payload.is_some(), &triggers, None)
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());

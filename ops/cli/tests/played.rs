@@ -126,12 +126,39 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
         assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
     }
+}
+
+#[test]
+fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_nothing() {
+    let place = repository();
+    for file in ["api/a.c", "LICENSE", "web/lib/a", "web/docs/a.md"] {
+        place.write(file, "");
+    }
+    let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
         "web/.github/workflows/ci.yml",
-        format!("on: {{push: {{paths: ['lib/*']}}}}\njobs: {{a: {job}}}"),
+        format!("on: {{push: {{paths-ignore: ['docs/**']}}}}\njobs: {{a: {job}}}"),
     );
-    let said = place.run(&["run", "web", "--changed", "web/lib/a"]).ended(0);
-    assert!(!said.err.contains("does not start"), "{said}");
+    commit(&place, "all");
+    for (here, changed, starts) in [
+        ("", "web/lib/a", true),
+        ("", "web/docs/a.md", false),
+        ("", ".", true),
+        ("", "api/a.c\nweb/docs/a.md", false),
+        ("", "", false),
+        ("web", "LICENSE", false),
+        ("web", "api/a.c", false),
+        ("web", "api/gone.c", false),
+        ("web", "../api", false),
+        ("web", "lib/gone", true),
+        // Nothing tells whose it was.
+        ("web", "gone", true),
+    ] {
+        let source = place.path().join("web");
+        let mut run = place.stead(&["run", source.to_str().unwrap(), "--changed", changed]);
+        let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
+        assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
+    }
 }
 
 #[test]

@@ -98,7 +98,7 @@ jobs: {a: {runs-on: x, steps: []}}";
             r#ref: format!("refs/heads/{here}"),
             ..Default::default()
         };
-        assert_eq!(not_started(&request, true, &on, &[]).is_none(), starts, "{payload}");
+        assert_eq!(not_started(&request, true, &on, None).is_none(), starts, "{payload}");
     }
 }
 
