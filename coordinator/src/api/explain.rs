@@ -7,7 +7,7 @@ use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
-use steading_pipeline::{is_meant, is_of};
+use steading_pipeline::{is_of, meant};
 use steading_proto::v1;
 
 use super::convert::{UNRECORDED, followed};
@@ -146,18 +146,20 @@ pub(super) fn explain(
         (waits.connected(state), waits.declined(), waits.growing());
     let kept_back = waits.sessions.short_jobs.slots;
     let mut explainer = Explainer::new(state, &connected).declined(&declined).kept_back(kept_back);
-    let wants = |key: &str, name: &str, id: Option<JobId>| {
-        let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
-        named.is_empty() || is_id || key.eq_ignore_ascii_case(named) || is_meant(named, key, name)
-    };
-    let jobs = state
-        .jobs_of(run)
-        .filter(|job| wants(&job.definition.key, &job.definition.name, Some(job.id)));
-    let mut explained = Vec::from_iter(jobs.map(|job| {
+    let goes_on = state.run(run).is_some_and(|run| !run.complete);
+    let mut jobs = Vec::from_iter(state.jobs_of(run));
+    if let Some(job) =
+        jobs.iter().find(|job| named == job.id.to_string() || named == counter(job.id))
+    {
+        jobs = vec![job];
+    } else if !named.is_empty() {
+        let all = Vec::from_iter(jobs.iter().map(|it| (&*it.definition.key, &*it.definition.name)));
+        jobs = meant(named, &all, goes_on).into_iter().map(|at| jobs[at]).collect();
+    }
+    let mut explained = Vec::from_iter(jobs.into_iter().map(|job| {
         let it = of_job(state, &mut explainer, job, growing.as_deref());
         v1::JobExplanation { hopeless: it.hopeless && !waits.pools.grow_for(job), ..it }
     }));
-    let goes_on = state.run(run).is_some_and(|run| !run.complete);
     let left_out = parsed.map(Parsed::left_out).unwrap_or_default();
     let all = parsed.into_iter().flat_map(|parsed| &parsed.pipeline.jobs);
     let is_unknown = explained.is_empty();
@@ -166,7 +168,9 @@ pub(super) fn explain(
         let is_called = named.strip_prefix(name).is_some_and(|rest| rest.starts_with(" / "));
         let is_within = job.call.is_some() && (is_called || is_of(named, &job.key));
         let is_to_come = match key_of(state, run, &job.key) {
-            None => is_within || wants(&job.key, name, None),
+            None => {
+                is_within || named.is_empty() || !meant(named, &[(&job.key, name)], true).is_empty()
+            }
             // A job of a called workflow may need others, too.
             Some(_) => is_within && is_unknown,
         };

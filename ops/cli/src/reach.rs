@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::job::JobResult;
-use steading_pipeline::{Alone, is_meant};
+use steading_pipeline::{Alone, meant};
 use steading_proto::v1;
 
 use crate::args::Coordinated;
@@ -325,28 +325,18 @@ pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<
 pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job>, Failure> {
     let Some(named) = named else { return Ok(run.jobs.iter().collect()) };
     let by_id = named.starts_with("job-").then(|| named.parse::<JobId>().ok()).flatten();
-    let by = |meant: &dyn Fn(&v1::Job) -> bool| -> Vec<&'a v1::Job> {
-        run.jobs.iter().filter(|job| meant(job)).collect()
-    };
-    // While the run goes on, a job of just that name may be to come.
-    let has_ended = run.conclusion() != v1::Conclusion::Unspecified;
-    let is_leg = |job: &v1::Job| {
-        has_ended
-            || job.key.contains(':')
-            || run.jobs.iter().filter(|it| it.key == job.key).nth(1).is_some()
-    };
-    let candidates = [
-        by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
-        by(&|job| is_meant(named, &job.key, &job.name)),
-        by(&|job| job.key.eq_ignore_ascii_case(named)),
-        by(&|job| {
-            job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" (")) && is_leg(job)
-        }),
-    ];
-    candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
-        let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
-        Failure::usage(format!("the run has no job `{named}`; it has: {}", names.join(", ")))
-    })
+    if let Some(job) =
+        run.jobs.iter().find(|job| by_id.is_some_and(|id| id.counter() == job.job_id))
+    {
+        return Ok(vec![job]);
+    }
+    let all = Vec::from_iter(run.jobs.iter().map(|job| (&*job.key, &*job.name)));
+    let found = meant(named, &all, run.conclusion() == v1::Conclusion::Unspecified);
+    if found.is_empty() {
+        let names = Vec::from_iter(run.jobs.iter().map(|job| clean(&job.name))).join(", ");
+        return Err(Failure::usage(format!("the run has no job `{named}`; it has: {names}")));
+    }
+    Ok(found.into_iter().map(|at| &run.jobs[at]).collect())
 }
 
 /// The farm that took a run of the project after its last `stead run`, whose agent writes there too.

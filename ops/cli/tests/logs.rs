@@ -64,3 +64,19 @@ fn a_called_job_that_is_to_come_is_known_and_so_is_a_caller_with_legs_by_its_nam
     assert!(!run(&["explain", "1", "call/t"]).ended(0).out.contains("so far"));
     run(&["logs", "1", "Deploy"]).ended(0).said("it has no log: no step has run");
 }
+
+#[test]
+fn the_name_of_a_matrix_means_its_legs_to_every_verb() {
+    let place = Place::empty();
+    let job = "runs-on: host, steps: [run: 'echo said >$GITHUB_STEP_SUMMARY']";
+    let legs = "strategy: {matrix: {on: [x, y]}}";
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{t: {{name: Test, {legs}, {job}}}, other: {{{job}}}}}"),
+    );
+    place.run(&["run", "p.yml"]).ended(0);
+    for verb in ["logs", "explain", "summary"] {
+        let said = place.run(&[verb, "1", "Test"]).ended(0).said("Test (x)").said("Test (y)");
+        assert!(!said.out.contains("other"), "{said}");
+    }
+}

@@ -33,6 +33,24 @@ pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
         || is_of(&of_any_leg(key), said)
 }
 
+/// Which of a run's jobs, each a key and a name, somebody means: those of [`is_meant`], or else of that key in another case,
+/// or else the legs of a matrix of that name. While the run `goes_on` one such job alone is no matrix: the job of just
+/// that name may be to come.
+pub fn meant(said: &str, jobs: &[(&str, &str)], goes_on: bool) -> Vec<usize> {
+    let is_leg = |key: &str| {
+        !goes_on || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()
+    };
+    let ways: [&dyn Fn(&str, &str) -> bool; 3] = [
+        &|key, name| is_meant(said, key, name),
+        &|key, _| key.eq_ignore_ascii_case(said),
+        &|key, name| name.strip_prefix(said).is_some_and(|it| it.starts_with(" (")) && is_leg(key),
+    ];
+    let mut found = ways
+        .into_iter()
+        .map(|way| (0..jobs.len()).filter(|at| way(jobs[*at].0, jobs[*at].1)).collect());
+    found.find(|found: &Vec<_>| !found.is_empty()).unwrap_or_default()
+}
+
 /// A job of a run, as far as it counts for a plan that leaves some out.
 #[derive(Clone, Copy, Debug)]
 pub struct Fate<'a> {

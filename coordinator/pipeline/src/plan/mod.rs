@@ -31,7 +31,7 @@ use crate::job::EndedJob;
 use crate::pipeline::{Job, Pipeline};
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
-pub use fate::{Fate, is_meant, is_of, of_any_leg, outermost};
+pub use fate::{Fate, is_meant, is_of, meant, of_any_leg, outermost};
 use ledger::Ledger;
 pub use part::Part;
 use planner::Planner;
