@@ -258,6 +258,10 @@ impl Job<'_> {
             }
             let turn = Box::pin(self.turn(&place.inner(position), step, host)).await;
             let undecided = turn.undecided;
+            if turn.breaks {
+                let now = || self.logs.lengths().get(&place.index).copied();
+                whole.failed_at = turn.end.failed_at.or_else(now);
+            }
             whole.take_over(turn);
             if undecided {
                 // As on GitHub: not even `always()` makes those after it run.
@@ -282,7 +286,7 @@ impl Job<'_> {
             whole.message = "cancelled".to_owned();
         } else if over {
             let minutes = super::end::minutes(given.timeout);
-            whole.class = Some(FailureClass::Timeout);
+            (whole.class, whole.failed_at) = (Some(FailureClass::Timeout), None);
             whole.message = format!("timed out after {minutes} minutes");
         }
         match outputs {

@@ -22,6 +22,8 @@ pub(super) struct StepEnd {
     /// As they were written: the last one of a name counts.
     pub(super) outputs: Vec<(String, String)>,
     pub(super) exit: Option<Exit>,
+    /// As [`StepResult::failed_at`].
+    pub(super) failed_at: Option<u64>,
     /// One line for people; empty where nothing is to be said.
     pub(super) message: String,
     pub(super) class: Option<FailureClass>,
@@ -56,6 +58,7 @@ impl StepEnd {
             outcome,
             outputs: Vec::new(),
             exit: None,
+            failed_at: None,
             message: message.into(),
             class: (outcome == Conclusion::Failure).then_some(FailureClass::User),
             cached: false,

@@ -27,6 +27,7 @@ mod shell;
 mod stages;
 mod state;
 mod step;
+mod summary;
 mod turn;
 mod workflow;
 
@@ -295,6 +296,7 @@ impl Job<'_> {
             index,
             exit_code: end.exit.and_then(|exit| exit.code),
             signal: end.exit.and_then(|exit| exit.signal),
+            failed_at: end.failed_at,
             cacheable: step.is_some_and(|step| step.cache.is_some()),
             cached: end.cached,
             message: end.message,
@@ -312,8 +314,10 @@ impl Job<'_> {
     /// Adds what a step told of itself to what the job tells.
     fn tell_job(&mut self, index: u32, summary: &str, annotations: Vec<Annotation>) {
         let JobResult { summary: all, annotations: known, .. } = &mut self.end.result;
-        if summary.is_empty() || written(all) + written(summary) <= JOB_SUMMARY_BYTES_MAX {
-            all.push_str(summary);
+        if summary.is_empty()
+            || written(all) + written("\n") + written(summary) <= JOB_SUMMARY_BYTES_MAX
+        {
+            summary::add(all, summary);
         } else {
             let line = format!(
                 "##[warning]the step's summary is left out: a job's may have \

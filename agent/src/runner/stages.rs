@@ -333,8 +333,8 @@ impl StepEnd {
 
     /// Adds what another part of the step tells, as far as the job could tell it.
     pub(super) fn tell(&mut self, summary: &str, annotations: Vec<Annotation>) {
-        if self.summary.len() + summary.len() <= JOB_SUMMARY_BYTES_MAX {
-            self.summary.push_str(summary);
+        if self.summary.len() + summary.len() < JOB_SUMMARY_BYTES_MAX {
+            super::summary::add(&mut self.summary, summary);
         }
         for it in annotations {
             add_annotation(&mut self.said.annotations, it, JOB_ANNOTATIONS_MAX, |it| &it.level);

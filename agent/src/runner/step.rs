@@ -163,11 +163,7 @@ fn settle(state: &mut JobState<'_>, end: &mut StepEnd, mut effects: Effects) {
     effects.add_unsecure(std::mem::take(&mut end.said.env), std::mem::take(&mut end.said.path));
     state.apply(&effects);
     end.outputs.extend(std::mem::take(&mut end.said.outputs).into_iter().chain(effects.output));
-    end.summary = state.secrets.mask(&effects.summary);
-    // What the next step adds begins on a line of its own.
-    if !end.summary.is_empty() && !end.summary.ends_with('\n') {
-        end.summary.push('\n');
-    }
+    end.summary = super::summary::closed(state.secrets.mask(&effects.summary));
     end.state = std::mem::take(&mut end.said.state);
     end.state.extend(effects.state);
 }

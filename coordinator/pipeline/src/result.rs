@@ -91,6 +91,9 @@ pub struct StepResult {
     pub exit_code: Option<i32>,
     #[serde(default)]
     pub signal: Option<i32>,
+    /// Of an action with steps: the length of its log, bytes, when the one that failed had ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_at: Option<u64>,
     /// Declares a cache.
     #[serde(default)]
     pub cacheable: bool,

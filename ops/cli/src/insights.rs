@@ -149,9 +149,13 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
             json!({"ref": it.r#ref, "runs": it.runs, "last_run": last, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
         );
     } else if it.runs == 0 {
-        return out::line(
-            "no tests: they are read from the JUnit files that jobs leave in their workspace",
+        let apart = format!(
+            "\n  hint: of a run with --job or --matrix, or a cancelled one: `stead tests{at} RUN`"
         );
+        return out::prose(format!(
+            "no tests: they are read from the JUnit files that jobs leave in their workspace{}",
+            if run.is_none() { &apart } else { "" }
+        ));
     }
     out::line(format_args!(
         "{}{}: {} passed, {} failed; history of {} run(s), oldest first",

@@ -71,6 +71,7 @@ mod runs;
 mod screen;
 mod services;
 mod signals;
+mod spool;
 mod status;
 mod submission;
 mod submit;

@@ -45,6 +45,9 @@ const AGENT_DIR: &str = "agent";
 /// The file in the state that whoever uses it has locked.
 pub const LOCK: &str = "LOCK";
 
+/// How long a state is waited for whose process does not answer for it.
+pub const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Connections in memory that wait to be accepted.
 const CONNECTIONS_MAX: usize = 8;
 
@@ -344,6 +347,12 @@ fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
             channel::in_memory(connect).await
         }
     })
+}
+
+/// Where a state may be that is meant from `here`, the nearest first. That of a checkout around this one is another's.
+pub fn states_above(here: &Path) -> impl Iterator<Item = PathBuf> {
+    let top = crate::find::repository_of(here).unwrap_or(Path::new("/"));
+    here.ancestors().take_while(move |it| it.starts_with(top)).map(|it| it.join(STATE))
 }
 
 /// The socket of a farm of one, while it runs.

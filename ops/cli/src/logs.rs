@@ -119,8 +119,13 @@ async fn print_run(
         let is_call = wanted.iter().any(is_called);
         let may_grow =
             may_grow && (named.is_none() || wanted.is_empty() || !waiting.is_empty() || is_call);
+        let is_first_of_several = !several
+            && may_grow
+            && named.is_none()
+            && !new.is_empty()
+            && explain::jobs(reach, id, String::new()).await.is_ok_and(|all| all.len() > 1);
         for job in &new {
-            let heading = if several || is_call {
+            let heading = if several || is_call || is_first_of_several {
                 format!("=== {}\n", clean(&job.name))
             } else {
                 String::new()

@@ -68,7 +68,14 @@ pub fn event_name(
     // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
     let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
     let default = match is_by_hand || !args.inputs.is_empty() {
-        true if has(CALL) && !has(DISPATCH) => CALL,
+        true if has(CALL) && !has(DISPATCH) => {
+            if args.pipeline.is_none() && !args.jobs.is_empty() && args.inputs.is_empty() {
+                out::tell(
+                    "note: it runs without a caller, so its inputs have their defaults; `--job CALLER` gives it a caller's\n",
+                );
+            }
+            CALL
+        }
         true => DISPATCH,
         // As a push it would lack what its steps look at, and checks of that would pass.
         false if event.is_played && payload.is_empty() && event.name.is_none() && !has("push") => {

@@ -2,7 +2,6 @@
 //! that goes on here, or the state that one left.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
@@ -18,10 +17,8 @@ use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::Failure;
 use crate::local::{self, Farm};
 use crate::services::{Pipelines, Service};
+use crate::spool::Spool;
 use crate::text::{clean, quoted_path};
-
-/// How long a state is waited for whose process does not answer for it.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A farm that can be asked.
 #[derive(Debug)]
@@ -79,9 +76,7 @@ impl Reach {
                 let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
                     if let Some(farm) = context::of_login()? {
-                        let last = here
-                            .ancestors()
-                            .find_map(|it| last_submitted_to(&it.join(local::STATE)));
+                        let last = local::states_above(&here).find_map(|it| last_submitted_to(&it));
                         if let Some(other) = last.filter(|name| !is_one_farm(name, &farm.name)) {
                             crate::out::tell(format!(
                                 "note: asks the farm of your login; the last run was submitted to {}: for that say `--context` or `--coordinator`\n",
@@ -152,7 +147,7 @@ impl Reach {
             match Farm::start(&state, Alone::default(), None).await {
                 // Another verb reads it, or a run begins or ends.
                 Err(Failure::Farm(why))
-                    if why.is::<local::InUse>() && pause.wait(LOCK_WAIT_MAX).await => {}
+                    if why.is::<local::InUse>() && pause.wait(local::LOCK_WAIT_MAX).await => {}
                 started => break started?,
             }
         };
@@ -272,6 +267,8 @@ impl Reach {
         self,
         question: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        // Dropped last: only then the reader is waited for.
+        let _spool = self.is_local().then(Spool::begin);
         let answer = question(&self).await;
         let stopped = self.stop().await;
         answer.and_then(|answer| stopped.map(|()| answer))
@@ -353,12 +350,13 @@ fn is_one_farm(one: &str, other: &str) -> bool {
 
 fn state_above(here: &Path) -> Option<PathBuf> {
     // `stead submit` keeps something beside it.
-    let mut states = here.ancestors().map(|folder| folder.join(local::STATE));
-    states.find(|state| state.join("coordinator").is_dir())
+    local::states_above(here).find(|state| state.join("coordinator").is_dir())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

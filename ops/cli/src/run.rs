@@ -11,7 +11,7 @@ use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, refusal};
+use crate::connect::{Backoff, FIRST_ANSWER_MAX, refusal};
 use crate::context;
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
@@ -58,7 +58,9 @@ pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
     let agent = agent(&args.host, &args.actions, prepared.uses_actions)?;
-    let mut farm = Farm::start(&data_dir, alone(&args.host), Some(agent)).await?;
+    let Some(mut farm) = start(&data_dir, &args.host, agent, &mut signals).await? else {
+        return Ok(Ended::Interrupted);
+    };
     let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
     stop(farm, outcome).await
 }
@@ -86,7 +88,9 @@ pub(crate) async fn again(
     };
     let mut signals = Signals::catch()?.with_hangup()?;
     let agent = agent(&host, actions, false)?;
-    let mut farm = Farm::start(data_dir, alone(&host), Some(agent)).await?;
+    let Some(mut farm) = start(data_dir, &host, agent, &mut signals).await? else {
+        return Ok(Ended::Interrupted);
+    };
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
         farm.open();
@@ -98,7 +102,7 @@ pub(crate) async fn again(
         let over = to_its_end(
             &mut farm,
             id,
-            artifacts.as_deref(),
+            (artifacts.as_deref(), host.keep),
             options,
             &mut screen,
             &mut signals,
@@ -120,6 +124,30 @@ pub(crate) async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), 
     let request = v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid() };
     let retried = coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::retry_run);
     retried.await.map(drop).map_err(|status| refusal("retry the run", status))
+}
+
+/// Waits for a verb that reads the state, but not for another run, which listens there. None after a signal meanwhile.
+async fn start(
+    data_dir: &Path,
+    host: &args::Host,
+    agent: AgentOptions,
+    signals: &mut Signals,
+) -> Result<Option<Farm>, Failure> {
+    let mut pause = Backoff::default();
+    loop {
+        let in_use = match Farm::start(data_dir, alone(host), Some(agent.clone())).await {
+            Err(Failure::Farm(why))
+                if why.is::<local::InUse>() && !local::socket(data_dir).exists() =>
+            {
+                why
+            }
+            started => return started.map(Some),
+        };
+        tokio::select! {
+            goes_on = pause.wait(local::LOCK_WAIT_MAX) => if !goes_on { return Err(Failure::Farm(in_use)) },
+            () = signals.next() => return Ok(None),
+        }
+    }
 }
 
 fn alone(host: &args::Host) -> Alone {
@@ -257,22 +285,16 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let artifacts = args.artifacts.as_deref();
-    let over = to_its_end(farm, id, artifacts, options, &mut screen, signals, started).await?;
-    for job in over.view.jobs().filter(|_| args.host.keep) {
-        let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
-        if way_in.exists() {
-            screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
-        }
-    }
+    let left = (args.artifacts.as_deref(), args.host.keep);
+    let over = to_its_end(farm, id, left, options, &mut screen, signals, started).await?;
     Ok((over.ended(), over.abandoned))
 }
 
-/// Follows the run, puts its artifacts where they are wanted, and says how it ended.
+/// Follows the run, puts its artifacts where they are wanted, and says how it ended, and where failed jobs are kept.
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
-    artifacts: Option<&Path>,
+    (artifacts, keep): (Option<&Path>, bool),
     options: Options,
     screen: &mut Screen,
     signals: &mut Signals,
@@ -290,6 +312,12 @@ async fn to_its_end(
                 .await?
         }
     }
+    for job in over.view.jobs().filter(|_| keep) {
+        let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
+        if way_in.exists() {
+            screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
+        }
+    }
     Ok(over)
 }
 
@@ -304,7 +332,7 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
 /// What commands about the run end with, given from where this one was.
 fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
-    let found = here.ancestors().map(|folder| folder.join(local::STATE)).find(|dir| dir.is_dir());
+    let found = local::states_above(&here).find(|dir| dir.is_dir());
     // A farm has runs of the same numbers.
     if given.is_none() && found.is_some_and(|found| found == data_dir) && !context::knows_a_farm() {
         return format!(" {id}");

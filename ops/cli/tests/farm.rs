@@ -210,9 +210,9 @@ fn a_summary_of_steps_can_be_read() {
     let said = place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).ended(0);
     said.said("stead summary --coordinator");
     let said = place.run(&[&["summary", "run-1"], &at[..]].concat()).ended(0);
-    assert_eq!(said.out, "# a (1)\n\n1 **passed**\nof 7\n\n# a (2)\n\n2 **passed**\nof 7\n");
+    assert_eq!(said.out, "# a (1)\n\n1 **passed**\n\nof 7\n\n# a (2)\n\n2 **passed**\n\nof 7\n");
     let said = place.run(&[&["summary", "1", "a (2)"], &at[..]].concat()).ended(0);
-    assert_eq!(said.out, "2 **passed**\nof 7\n");
+    assert_eq!(said.out, "2 **passed**\n\nof 7\n");
 }
 
 #[test]

@@ -1,9 +1,11 @@
-//! `stead logs` of jobs that have not begun, and of those that a call has.
+//! `stead logs` and its like: of jobs that have not begun, of those that a call has, and for slow readers.
 
-use std::process::Stdio;
+use std::io::Read as _;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
 
 use crate::farm::Farm;
-use crate::support::{Place, Said, wait_for};
+use crate::support::{Place, Said, seen_by_jobs, wait_for};
 
 #[test]
 fn a_job_that_waits_is_told_of_and_holds_up_no_other_log() {
@@ -45,6 +47,8 @@ fn a_caller_stands_for_the_jobs_that_it_calls() {
     for verb in ["logs", "explain"] {
         place.run(&[verb, "1", "call"]).ended(0).said("call / t").said("call / u");
     }
+    place.run(&["run", "--job", "t"]).ended(0).said("it runs without a caller");
+    place.run(&["tests"]).ended(0).said("of a run with --job");
     let said = place.run(&["logs", "-f", "1", "job-1"]).ended(0).said("one");
     assert!(!said.out.contains("==="), "one that is called is no call: {said}");
 }
@@ -79,4 +83,110 @@ fn the_name_of_a_matrix_means_its_legs_to_every_verb() {
         let said = place.run(&[verb, "1", "Test"]).ended(0).said("Test (x)").said("Test (y)");
         assert!(!said.out.contains("other"), "{said}");
     }
+}
+
+fn one_job(place: &Place, steps: &str) {
+    place.write(
+        ".github/workflows/ci.yml",
+        format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"),
+    );
+}
+
+/// A `stead logs` whose reader has seen the first byte, and reads no further.
+fn in_a_pager(place: &Place, words: &[&str]) -> Child {
+    let mut logs =
+        place.stead(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    logs.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    logs
+}
+
+#[test]
+fn a_log_that_is_open_in_a_pager_keeps_no_run_and_no_verb_from_the_state() {
+    let place = Place::empty();
+    one_job(&place, "run: seq 200000");
+    place.run(&["run"]).ended(0);
+    let (read_on, mut quit) = (in_a_pager(&place, &["logs"]), in_a_pager(&place, &["logs"]));
+
+    place.run(&["run"]).ended(0);
+
+    let read = Said::of(read_on.wait_with_output().unwrap()).ended(0).out;
+    assert!(read.ends_with(&String::from_iter((1..=200_000).map(|it| format!("{it}\n")))));
+    drop(quit.stdout.take());
+    assert!(quit.wait().unwrap().success());
+}
+
+#[test]
+fn who_reads_slowly_gets_all_of_a_run_that_ends_meanwhile_with_each_jobs_name() {
+    let (place, dir) = (Place::empty(), seen_by_jobs());
+    let go = dir.path().join("go");
+    nix::unistd::mkfifo(&go, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let job = |step: &str| format!("runs-on: host, steps: [run: '{step}']");
+    let (a, b) = (
+        job(&format!("echo begun $((1 + 1)); read <{}; seq 1000000", go.display())),
+        job("echo END"),
+    );
+    place.write("p.yml", format!("on: push\njobs: {{a: {{{a}}}, b: {{needs: a, {b}}}}}"));
+    let run = place.stead(&["run", "p.yml"]).stdout(Stdio::null()).spawn();
+    let (mut run, began) = (run.unwrap(), Instant::now());
+    // Before that the state is not there, or has no run.
+    while !place.path().join(".steading/state/socket").exists()
+        || !place.run(&["logs"]).out.contains("begun 2")
+    {
+        assert!(began.elapsed() < Duration::from_secs(60), "the job does not begin");
+    }
+    let logs = in_a_pager(&place, &["logs", "--follow"]);
+
+    std::fs::write(go, "\n").unwrap();
+    assert!(run.wait().unwrap().success());
+
+    let read = Said::of(logs.wait_with_output().unwrap()).ended(0).out;
+    assert!(
+        read.starts_with("== a\n")
+            && read.contains("\n1000000\n=== b\n")
+            && read.ends_with("END\n")
+    );
+}
+
+#[test]
+fn a_checkout_within_another_does_not_get_that_ones_runs() {
+    let place = Place::empty();
+    one_job(&place, "run: exit 1");
+    place.run(&["run"]).ended(1);
+    place.write("plain/file", "");
+    place.write("worktree/.git", "gitdir: elsewhere");
+    let within = |folder, verb| {
+        Said::of(place.stead(&[verb]).current_dir(place.path().join(folder)).output().unwrap())
+    };
+    within("plain", "logs").ended(0).said("exit code 1");
+    for verb in ["logs", "retry"] {
+        within("worktree", verb).ended(2).said("no .steading/state");
+    }
+}
+
+#[test]
+fn a_failure_is_shown_by_the_lines_of_the_step_that_failed_however_long_they_are() {
+    let place = Place::empty();
+    let action = |steps: &str| format!("runs: {{using: composite, steps: [{steps}]}}");
+    let clean = "{if: always(), continue-on-error: true, run: seq 20000; exit 1, shell: sh}";
+    place.write(
+        "inner/action.yml",
+        action(&format!("{{run: echo cause $((1 + 1)); exit 1, shell: sh}}, {clean}")),
+    );
+    place.write("outer/action.yml", action(&format!("{{uses: ./inner}}, {clean}")));
+    one_job(&place, "uses: actions/checkout@v6, uses: ./outer");
+    let said = place.run(&["run"]).ended(1).said("cause 2");
+    assert!(!said.out.contains("19999"), "{said}");
+
+    one_job(&place, "run: 'seq -s. 30000 | tr -d \"\\n\"; echo \" cause $((1 + 2))\"; exit 1'");
+    place.run(&["run"]).ended(1).said("30000 cause 3");
+}
+
+#[test]
+fn the_summary_of_a_step_runs_into_no_other() {
+    let place = Place::empty();
+    let steps =
+        ["| a |", "~~~", "## done"].map(|it| format!("run: 'echo \"{it}\" >$GITHUB_STEP_SUMMARY'"));
+    one_job(&place, &steps.join(", "));
+    place.run(&["run"]).ended(0);
+    assert_eq!(place.run(&["summary"]).ended(0).out, "| a |\n\n~~~\n~~~\n\n## done\n");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use steading_model::RunId;
-use steading_pipeline::job::{JobResult, PROCESS_FAILED, StepResult};
+use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
@@ -17,9 +17,6 @@ const TAIL_LINES: usize = 30;
 /// What is read of a log to show its last lines, bytes.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// How a step of an action begins in the log of the step that uses it.
-const NEXT_STEP: &[u8] = b"##[group]";
-
 /// How long the last lines of a log are waited for. The run is over without them, too.
 const TAIL_WAIT: Duration = Duration::from_secs(10);
 
@@ -31,7 +28,8 @@ pub(super) async fn last_lines(
     step: &StepResult,
 ) -> (String, bool) {
     let mut offsets = feed::ends(result);
-    let from = offsets.get(&step.index).map_or(0, |size| size.saturating_sub(TAIL_BYTES));
+    let end = step.failed_at.or(offsets.get(&step.index).copied());
+    let from = end.map_or(0, |end| end.saturating_sub(TAIL_BYTES));
     offsets.insert(step.index, from);
     let of = LogOf {
         run: run.counter(),
@@ -46,6 +44,14 @@ pub(super) async fn last_lines(
     let collect = async {
         while let Some(chunk) = received.recv().await {
             bytes.extend_from_slice(&chunk.data);
+            // Steps of an action may clean up behind the one that failed.
+            if let Some(len) =
+                step.failed_at.map(|end| (end - from) as usize).filter(|len| *len <= bytes.len())
+            {
+                bytes.truncate(len);
+                received.close();
+                break;
+            }
             if bytes.len() as u64 > 2 * TAIL_BYTES {
                 bytes.drain(..bytes.len() - TAIL_BYTES as usize);
                 whole = false;
@@ -65,13 +71,6 @@ pub(super) async fn last_lines(
             );
         }
         Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
-    }
-    // Steps of an action may clean up behind the one that failed.
-    let end = format!("{PROCESS_FAILED} exit code {}.\n", step.exit_code.unwrap_or(0));
-    if let Some(at) = bytes.windows(end.len()).rposition(|it| it == end.as_bytes())
-        && let Some(more) = bytes[at..].windows(NEXT_STEP.len()).position(|it| it == NEXT_STEP)
-    {
-        bytes.truncate(at + more);
     }
     tail(&bytes, TAIL_LINES, whole)
 }

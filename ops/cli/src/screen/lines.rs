@@ -12,6 +12,9 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// How long likewise: a question that waits for its answer tells why a job hangs.
 const HELD_MAX: Duration = Duration::from_secs(10);
 
+/// What is shown of a line whose beginning was not read, characters.
+const END_CHARS_MAX: usize = 400;
+
 /// The unfinished lines of the streams of all jobs.
 #[derive(Debug, Default)]
 pub struct Lines {
@@ -107,13 +110,20 @@ pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
 /// `whole`: the bytes begin where the log does.
 pub fn tail(bytes: &[u8], lines_max: usize, whole: bool) -> (String, bool) {
     let text = String::from_utf8_lossy(bytes);
-    // The first line of a part is the end of one.
-    let text = if whole { &text } else { text.split_once('\n').map_or("", |(_, rest)| rest) };
     let lines: Vec<&str> = text.lines().collect();
     let from = lines.len().saturating_sub(lines_max);
-    let drawn =
-        |line: &&str| String::from_utf8_lossy(&last_drawn(line.as_bytes())).into_owned() + "\n";
-    (lines[from..].iter().map(drawn).collect(), from > 0 || !whole)
+    let drawn = |(at, line): (usize, &&str)| {
+        let drawn = String::from_utf8_lossy(&last_drawn(line.as_bytes())).into_owned();
+        // The first line of a part is the end of one, unless it was drawn anew.
+        match at == 0 && !whole && !line.contains('\r') {
+            true => {
+                let begin = drawn.char_indices().nth_back(END_CHARS_MAX - 1).map_or(0, |it| it.0);
+                format!("…{}\n", &drawn[begin..])
+            }
+            false => drawn + "\n",
+        }
+    };
+    (lines.iter().enumerate().skip(from).map(drawn).collect(), from > 0 || !whole)
 }
 
 #[cfg(test)]
@@ -185,10 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_is_the_last_whole_lines() {
+    fn a_tail_is_the_last_lines_and_of_a_long_one_its_end() {
         assert_eq!(tail(b"a\nb\nc\n", 2, true), ("b\nc\n".to_owned(), true));
         assert_eq!(tail(b"a\nb", 2, true), ("a\nb\n".to_owned(), false));
-        assert_eq!(tail(b"alf\nb\n", 2, false), ("b\n".to_owned(), true));
+        assert_eq!(tail(b"alf\nb\n", 1, false), ("b\n".to_owned(), true));
+        assert_eq!(tail(b"%\r9%: full\nb\n", 2, false).0, "9%: full\nb\n");
+        let end = "é".repeat(END_CHARS_MAX);
+        assert_eq!(tail(format!("more{end}\nb").as_bytes(), 2, false).0, format!("…{end}\nb\n"));
         assert_eq!(tail(b"1%\r9%\x1b[2J\n", 2, true), ("9%\n".to_owned(), false));
         assert_eq!(tail(b"", 2, true), (String::new(), false));
     }

@@ -1,0 +1,101 @@
+//! Takes an answer ahead of its reader. A pager reads for as long as a person looks: meanwhile the state of `stead run`
+//! would be locked, or the run that is asked would end.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read as _, Write as _, stderr, stdout};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::thread::JoinHandle;
+
+use nix::libc::PIPE_BUF;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::{dup2_stderr, dup2_stdout};
+
+/// What is held for the reader, bytes. Beyond that the answer waits for it.
+const HELD_BYTES_MAX: usize = 256 << 20;
+
+/// Stands between stdout and its pipe. When it is dropped it waits until all is read, or the reader has gone.
+#[derive(Debug)]
+pub(crate) struct Spool {
+    reader: File,
+    /// As after `2>&1`: both keep their order.
+    has_stderr: bool,
+    /// The thread hears of the end by this pipe's: others may hold that of stdout.
+    thread: Option<(PipeWriter, JoinHandle<io::Result<()>>)>,
+}
+
+impl Spool {
+    /// None where stdout is no pipe, or has to do without.
+    pub(crate) fn begin() -> Option<Self> {
+        let open = |it: &dyn AsFd| it.as_fd().try_clone_to_owned().ok().map(File::from);
+        let pipe = |it: &File| {
+            it.metadata().ok().filter(|it| it.file_type().is_fifo()).map(|it| (it.dev(), it.ino()))
+        };
+        let reader = open(&stdout())?;
+        let has_stderr = Some(pipe(&reader)?) == pipe(&open(&stderr())?);
+        let ((from, ours), (ended, end)) = io::pipe().ok().zip(io::pipe().ok())?;
+        let to = reader.try_clone().ok()?;
+        let thread = std::thread::Builder::new().name("spool".to_owned());
+        let thread = thread.spawn(move || pass_on(from, to, &ended)).ok()?;
+        let spool = Self { reader, has_stderr, thread: Some((end, thread)) };
+        spool.lead_to(&ours).ok()?;
+        Some(spool)
+    }
+
+    fn lead_to(&self, pipe: &impl AsFd) -> nix::Result<()> {
+        dup2_stdout(pipe)?;
+        if self.has_stderr { dup2_stderr(pipe) } else { Ok(()) }
+    }
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        if let Some((end, thread)) = self.thread.take() {
+            drop(end);
+            // Nothing is lost by its error but to a reader that has gone.
+            let _ = thread.join();
+        }
+        let _ = self.lead_to(&self.reader);
+    }
+}
+
+/// Until `ended` does, and all is passed on; or until nobody reads, which the writer then hears from `from`.
+fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result<()> {
+    let (mut held, mut part, mut is_over) = (VecDeque::new(), vec![0; 64 << 10], false);
+    loop {
+        let when = |is_so: bool, flags| if is_so { flags } else { PollFlags::empty() };
+        let mut waits = [
+            PollFd::new(from.as_fd(), when(held.len() < HELD_BYTES_MAX, PollFlags::POLLIN)),
+            PollFd::new(to.as_fd(), when(!held.is_empty(), PollFlags::POLLOUT)),
+            PollFd::new(ended.as_fd(), PollFlags::empty()),
+        ];
+        let is_done = is_over && held.is_empty();
+        let timeout = if is_done { PollTimeout::ZERO } else { PollTimeout::NONE };
+        match poll(&mut waits[..3 - usize::from(is_over)], timeout) {
+            Err(nix::Error::EINTR) => continue,
+            polled => polled?,
+        };
+        let [input, output, end] = waits.map(|it| it.revents().unwrap_or(PollFlags::POLLERR));
+        if output.contains(PollFlags::POLLERR) || is_done && !input.contains(PollFlags::POLLIN) {
+            return Ok(());
+        }
+        is_over |= !end.is_empty();
+        if input.contains(PollFlags::POLLIN) {
+            let read = from.read(&mut part)?;
+            held.extend(&part[..read]);
+        }
+        if output.contains(PollFlags::POLLOUT) {
+            // So much fits for sure.
+            let (first, _) = held.as_slices();
+            match to.write(&first[..first.len().min(PIPE_BUF)]) {
+                Err(error)
+                    if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) =>
+                {
+                    ()
+                }
+                written => drop(held.drain(..written?)),
+            }
+        }
+    }
+}
