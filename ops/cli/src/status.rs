@@ -1,10 +1,11 @@
 //! `stead status`: whether a farm is well, and if not what to look at.
 
+mod stuck;
+
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use steading_model::RunId;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_client::ClusterClient;
@@ -16,26 +17,19 @@ use crate::cluster::{self, answers};
 use crate::connect::{failure, nobody_listens};
 use crate::coordinators::takes_part;
 use crate::exit::{Ended, Failure};
-use crate::explain;
 use crate::fleet;
 use crate::out;
 use crate::pools;
 use crate::reach::Reach;
-use crate::runs;
 use crate::text::{clean, count, duration};
 use crate::upgrade;
+use stuck::{LOOK_MAX, of_stuck, stuck};
 
 /// How far a clock may be off, milliseconds.
 const CLOCK_MS_MAX: u64 = 1_000;
 
 /// How far the time in the log may be ahead, milliseconds: the last leader had another clock.
 const LOG_AHEAD_MS_MAX: u64 = 60_000;
-
-/// The newest runs that are looked at for jobs that no agent can take, those of them that go on, and
-/// for how long.
-const RUNS_MAX: u32 = 200;
-const OPEN_RUNS_MAX: usize = 20;
-const LOOK_MAX: Duration = Duration::from_secs(3);
 
 /// For how long nobody has to listen until a farm is said to be down.
 const DOWN_MAX: Duration = Duration::from_secs(2);
@@ -131,31 +125,6 @@ async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
         Err(status) if nobody_listens(&status) => Err(failure("ask for the coordinators", status)),
         Err(_) => cluster::of(reach).await,
     }
-}
-
-/// The jobs of the newest open runs that no agent that is known could take.
-async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
-    let request = v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() };
-    let runs = runs::listed(reach, request).await?;
-    let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
-    // A stranger must not be able to ring the operator's bell.
-    let open = open.filter(|run| run.trust() != v1::Trust::Foreign);
-    let mut found = Vec::new();
-    // Those of the oldest have waited longest.
-    for id in open.rev().take(OPEN_RUNS_MAX).map(|run| RunId::from_counter(run.run_id)) {
-        let jobs = explain::jobs(reach, id, String::new()).await?;
-        found.extend(jobs.into_iter().filter(|job| job.hopeless).map(|job| (id, job)));
-    }
-    Ok(found)
-}
-
-/// Tells of them. What holds up those that pools grow for is told of the pools.
-fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -> Option<String> {
-    let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
-    let (name, why) = (clean(&job.name), clean(job.state.trim_start_matches("it waits: ")));
-    Some(format!(
-        "no agent can take {jobs}; `{name}` of {run}: {why}; see `stead explain{arguments} {run}`"
-    ))
 }
 
 /// Whether somebody expects it to be there.
