@@ -165,6 +165,7 @@ impl<'a> Background<'a> {
                 clock,
                 end: JobEnd::empty(),
                 failed_class: None,
+                has_failed: false,
                 actions,
                 with_pre,
                 turns: counted,

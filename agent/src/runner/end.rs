@@ -114,6 +114,9 @@ pub struct JobEnd {
     pub message: String,
     /// The supervisor is of no more use.
     pub lost: bool,
+    /// Its conclusion stood before [`super::Signals::stop`] came, if that did: all had run, or a step had failed, or its
+    /// time was over.
+    pub is_settled: bool,
     /// What the steps of a job that failed had in their environment, but for secrets. Of PATH only
     /// what steps added.
     pub variables: BTreeMap<String, String>,
@@ -128,6 +131,7 @@ impl JobEnd {
             counts: StepCounts::default(),
             message: String::new(),
             lost: false,
+            is_settled: false,
             variables: BTreeMap::new(),
         }
     }

@@ -163,6 +163,7 @@ pub async fn run(
         clock: Clock::new(limit, host.supervisor.lease()).with_window(spec.cancel_timeout_ms),
         end: JobEnd::empty(),
         failed_class: None,
+        has_failed: false,
         actions: BTreeMap::new(),
         with_pre: BTreeSet::new(),
         turns: 0,
@@ -204,6 +205,7 @@ pub async fn run(
     Box::pin(job.run_pre(&mut host)).await;
     Box::pin(background::run_steps(&mut job, &mut host)).await;
     Box::pin(job.run_post(&mut host)).await;
+    job.end.is_settled |= !signals.stop.is_cancelled();
     let at_once = signals.stop.is_cancelled() || signals.cancel.is_cancelled();
     if !at_once {
         job.end.result.tests = Box::pin(junit::collect(
@@ -226,6 +228,8 @@ struct Job<'a> {
     end: JobEnd,
     /// Of the step that made the job fail.
     failed_class: Option<FailureClass>,
+    /// By that step's own fault, and before anybody stopped it.
+    has_failed: bool,
     /// Those of others that are here, by what `uses:` calls them.
     actions: BTreeMap<String, Arc<Prepared>>,
     /// Those that have something to do before the first step.
@@ -280,6 +284,8 @@ impl Job<'_> {
         if breaks {
             self.failed_class = end.class;
             self.end.message = failed_by(&name, &end.message);
+            self.has_failed |=
+                end.class == Some(FailureClass::User) && !self.signals.stop.is_cancelled();
         }
         self.end.lost |= end.lost;
         self.tell_job(index, &end.summary, end.said.annotations);
@@ -387,6 +393,11 @@ impl Job<'_> {
 
     /// Evaluates the outputs and sums up.
     async fn finish(mut self) -> JobEnd {
+        // To cut its clean-up off makes no other attempt of it, which might pass.
+        self.end.is_settled |= self.has_failed || self.clock.timed_out;
+        if self.has_failed && self.signals.stop.is_cancelled() {
+            self.state.scope.status = Status::Failure;
+        }
         self.notice_cancel();
         self.give_outputs().await;
         let (conclusion, class) = conclusion_of(self.state.scope.status);

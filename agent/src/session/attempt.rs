@@ -141,7 +141,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         }
     };
     let tell = async {
-        let leaving = held.is_leaving();
+        let leaving = held.has_cut_off(&end);
         let refused = held.refused.is_cancelled();
         if refused && end.lost {
             agent.held.remove(&held.lease);
@@ -154,7 +154,10 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         } else {
             if has_log {
                 let wait = Duration::from_millis(LOG_WAIT_MS);
-                let _ = tokio::time::timeout(wait, shipping.join_next()).await;
+                tokio::select! {
+                    _ = tokio::time::timeout(wait, shipping.join_next()) => (),
+                    () = held.left() => (),
+                }
             }
             let in_line = if went_well { agent.held.in_line() } else { 0 };
             agent.ends.gather(began.elapsed(), in_line).await;

@@ -4,7 +4,7 @@
 //! What was not started goes back in one call, and first: it can run elsewhere at once.
 //! What runs may end by itself until the reserve before the end of the window begins;
 //! then it is stopped (TERM, 3 s, KILL) and given back, each as soon as its processes are
-//! gone. The session goes on meanwhile, so that no lease ends before.
+//! gone; but a job whose conclusion stood by then is reported. The session goes on meanwhile, so that no lease ends before.
 
 use std::time::Duration;
 

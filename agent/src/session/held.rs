@@ -11,7 +11,7 @@ use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::runner::Signals;
+use crate::runner::{JobEnd, Signals};
 use crate::supervisor::{LeaseHandle, boottime_ms};
 
 /// Names a lease.
@@ -158,6 +158,11 @@ impl Held {
 
     pub(super) fn is_leaving(&self) -> bool {
         self.leaving.is_cancelled()
+    }
+
+    /// Whether that has cut the job off, so that it has no result.
+    pub(super) fn has_cut_off(&self, end: &JobEnd) -> bool {
+        self.is_leaving() && (end.lost || !end.is_settled)
     }
 
     /// Waits until it is to be given back.

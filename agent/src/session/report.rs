@@ -42,6 +42,10 @@ const CANCELLED_MS_MAX: u64 = 10_000;
 /// of it depends on that.
 const LATE_MS_MAX: u64 = 10_000;
 
+/// How long a result is still tried to be told when the agent leaves, milliseconds. Then the job is given back, which
+/// has to fit into what is left of the window, too.
+const LEAVING_MS_MAX: u64 = 1_500;
+
 /// Gives the lease back, its processes gone.
 pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
     let request = v1::ReleaseLeaseRequest {
@@ -104,6 +108,10 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
             .await
             .map(Some)
     };
+    let out_of_time = async {
+        held.left().await;
+        tokio::time::sleep(Duration::from_millis(LEAVING_MS_MAX)).await;
+    };
     tokio::pin!(work);
     let reported = tokio::select! {
         biased;
@@ -113,7 +121,7 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
             let late = tokio::time::timeout(Duration::from_millis(LATE_MS_MAX), work);
             late.await.unwrap_or_else(|_| Err(Status::unavailable("the coordinator is away")))
         }
-        () = held.left() => return give_back(agent, held, FailureClass::Preempted).await,
+        () = out_of_time => return give_back(agent, held, FailureClass::Preempted).await,
     };
     match reported {
         Ok(Some(answer)) => agent.held.cancel(&answer.cancelling),

@@ -58,3 +58,49 @@ async fn an_agent_that_is_to_be_empty_stays_and_works_again_when_it_may() {
     assert_eq!(farm.completed().await.lease, Some(lease(3)));
     farm.stop().await;
 }
+
+impl Farm {
+    /// Drains it by force, and answers how the attempt is reported.
+    async fn drained(&mut self) -> v1::CompleteAttemptRequest {
+        self.say(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
+        match self.event(|it| matches!(it, Event::Completed(_) | Event::Released(_))).await {
+            Event::Completed(report) => *report,
+            other => panic!("it would run again: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_job_whose_steps_have_all_passed_is_not_given_back() {
+    let mut farm = Farm::start().await;
+    // So its report waits for a while.
+    farm.known.lock().unwrap().acknowledges_no_log = true;
+    farm.hello(&[]).await;
+    farm.run(1, &["echo published; sleep 1000 & echo $! >> MARK"]).await;
+    let left_running = PathBuf::from(format!("/proc/{}", farm.until_marked().await));
+    let began = std::time::Instant::now();
+    while left_running.exists() {
+        assert!(began.elapsed().as_secs() < 60, "the job does not end");
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(farm.drained().await.conclusion(), v1::Conclusion::Success);
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
+    let mut farm = Farm::start().await;
+    farm.hello(&[]).await;
+    let clean_up = run_step("echo on >> MARK; sleep 1000");
+    let clean_up = StepSpec { condition: Some(text("always()")), ..clean_up };
+    farm.run_steps(1, vec![run_step("exit 7"), clean_up]).await;
+    farm.until_marked().await;
+    let report = farm.drained().await;
+    assert_eq!(
+        (report.conclusion(), report.failure_class()),
+        (v1::Conclusion::Failure, v1::FailureClass::User)
+    );
+    assert!(report.message.ends_with("exit code 7"), "{}", report.message);
+    assert_eq!(farm.result(&report).steps[1].outcome, "cancelled");
+    farm.stop().await;
+}

@@ -51,6 +51,7 @@ struct Known {
     /// Of the current session; none breaks it.
     session: Option<mpsc::Sender<Result<v1::CoordinatorMessage, Status>>>,
     logs: BTreeMap<(u64, u32), Vec<u8>>,
+    acknowledges_no_log: bool,
     artifacts: Vec<v1::Artifact>,
     /// What it says of who leads.
     leadership: watch::Sender<v1::Leadership>,
@@ -218,7 +219,8 @@ impl Agents for Coordinator {
             let durable = log.len() as u64;
             Ok(v1::LogAck { lease: append.lease, stream: append.stream, durable, refused: false })
         });
-        Ok(Response::new(Box::pin(acks)))
+        let is_silent = self.known.lock().unwrap().acknowledges_no_log;
+        Ok(Response::new(Box::pin(acks.filter(move |_| !is_silent))))
     }
 }
 

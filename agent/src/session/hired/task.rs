@@ -147,11 +147,12 @@ impl<'a> Reporter<'a> {
     async fn finish(&mut self, end: &JobEnd) {
         let Hired { held, spec, .. } = self.hired;
         let is_done = end.conclusion == Conclusion::Success && !end.lost;
-        let is_lost =
-            held.is_leaving() || end.lost || end.class.is_some_and(FailureClass::is_infrastructure);
+        let is_lost = held.has_cut_off(end)
+            || end.lost
+            || end.class.is_some_and(FailureClass::is_infrastructure);
         let is_cancelled =
             end.class == Some(FailureClass::Cancelled) && held.signals.cancel.is_cancelled();
-        let why = if held.is_leaving() {
+        let why = if held.has_cut_off(end) {
             "its machine is taken away"
         } else {
             held.ended_for().unwrap_or(&end.message)
