@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId};
+use steading_model::{AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, Timestamp};
 
 pub use wait::Wait;
 
@@ -247,6 +247,9 @@ impl State {
         let names = |agents: &[&Agent]| {
             agents.iter().take(LISTED_MAX).map(|agent| agent.definition.name.clone()).collect()
         };
+        if able.iter().all(|agent| agent.retired || agent.leaves > Timestamp::default()) {
+            return Wait::Left { agents: names(&able) };
+        }
         // Who has left may come back, and is away like those who are not connected.
         let taking: Vec<&Agent> =
             able.iter().copied().filter(|agent| agent.retired || agent.takes_work()).collect();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
-use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
+use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId};
 use steading_pipeline::{is_of, meant};
 use steading_proto::v1;
 
@@ -120,14 +120,19 @@ fn worth_telling(wait: Option<Wait>, growing: Option<&str>) -> String {
 fn sentence(wait: &Wait, growing: Option<&str>) -> String {
     match (wait, growing) {
         // Pods that are gone do not come back.
-        (Wait::NotConnected { agents }, _) if agents.iter().all(|it| pool_of(it).is_some()) => {
+        (Wait::NotConnected { agents } | Wait::Left { agents }, _)
+            if agents.iter().all(|it| pool_of(it).is_some()) =>
+        {
             sentence(
                 &Wait::NoAgent,
                 growing.or(Some("no pod is starting; `stead agents` shows the pools")),
             )
         }
         (Wait::NoAgent, Some(growing)) => format!("no agent is there yet: {growing}"),
-        (_, Some(growing)) if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
+        (_, Some(growing))
+            if wait.is_hopeless()
+                || matches!(wait, Wait::NotConnected { .. } | Wait::Left { .. }) =>
+        {
             format!("{wait}; meanwhile {growing}")
         }
         _ => wait.to_string(),
@@ -219,6 +224,11 @@ fn of_job(
     let agent = agent.map_or("an agent that is gone", |agent| agent.definition.name.as_str());
     let wait = explainer.explain(job);
     let said = match (&job.status, &wait) {
+        (JobStatus::Queued, Some(wait @ Wait::Full { ahead: 0, .. }))
+            if job.definition.resources != Resources::default() =>
+        {
+            format!("it waits: {wait}, though at first smaller jobs may pass it")
+        }
         (JobStatus::Queued, Some(wait)) => format!("it waits: {}", sentence(wait, growing)),
         (JobStatus::Queued, None) => "it waits".to_owned(),
         (JobStatus::Leased { cancelling: true, .. }, _) => {
@@ -263,7 +273,8 @@ fn of_job(
         key: job.definition.key.clone(),
         name: job.definition.name.clone(),
         state: said,
-        hopeless: wait.is_some_and(|wait| wait.is_hopeless()),
+        // Nobody is waited for who has left, though such a job is never given up.
+        hopeless: wait.is_some_and(|wait| wait.is_hopeless() || matches!(wait, Wait::Left { .. })),
         attempts,
         stale_results: stale.map_or(0, |stale| stale.count),
         stale_attempt: stale.map_or(0, |stale| stale.attempt),

@@ -1,7 +1,7 @@
 //! What a coordinator's refusals mean, and how long it is asked again.
 
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use steading_base::causes;
@@ -27,8 +27,9 @@ pub const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 /// How long is tried again without a word, and one pause more: an election takes less.
 const SILENT_MAX: Duration = Duration::from_secs(2);
 
-/// People were told, and nothing has worked since. Of the whole process: each log that is followed tries for itself.
-static WAS_SAID: AtomicBool = AtomicBool::new(false);
+/// For how many milliseconds people were told that it is tried, where nothing has worked since. Of the whole process: each
+/// log that is followed tries for itself.
+static SAID_MS: AtomicU64 = AtomicU64::new(0);
 
 /// A replica without a leader serves each stream for two seconds before it says so.
 const SERVED_ALONE_MAX: Duration = Duration::from_secs(5);
@@ -138,7 +139,7 @@ pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
 
 /// Whether [`Backoff::wait_after`] has told of what goes on now.
 pub fn has_said_why() -> bool {
-    WAS_SAID.load(Ordering::Relaxed)
+    SAID_MS.load(Ordering::Relaxed) > 0
 }
 
 /// Pauses between attempts: doubled each time, with jitter, so that clients that lost
@@ -158,7 +159,7 @@ impl Default for Backoff {
 impl Backoff {
     /// Something worked: the next failure is a first one.
     pub fn reset(&mut self) {
-        WAS_SAID.store(false, Ordering::Relaxed);
+        SAID_MS.store(0, Ordering::Relaxed);
         *self = Self::default();
     }
 
@@ -169,12 +170,13 @@ impl Backoff {
         }
     }
 
-    /// [`Self::wait`] after this answer. Where it takes long, that is said once on stderr.
+    /// [`Self::wait`] after this answer. Where it takes long, that is said on stderr: once, and again where it is for longer.
     pub async fn wait_after(&mut self, status: &Status, bound: Duration) -> bool {
         let goes_on = self.wait(bound).await;
         let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
-        if goes_on && failing >= SILENT_MAX && !WAS_SAID.swap(true, Ordering::Relaxed) {
-            let most = duration(bound.as_millis() as u64);
+        let ms = bound.as_millis() as u64;
+        if goes_on && failing >= SILENT_MAX && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms {
+            let most = duration(ms);
             eprintln!("still trying: {} (for {most} at most)", clean(status.message()));
         }
         goes_on

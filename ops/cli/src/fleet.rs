@@ -90,7 +90,13 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
     coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
     let (done, now) = if cordoned { ("cordoned", "no more work") } else { ("uncordoned", "work") };
-    out::done(args.json, &args.name, done, format!("`{}` gets {now}", args.name))
+    let is_away = |it: &v1::AgentInfo| it.name == args.name && !it.connected;
+    let when =
+        match !cordoned && all(&coordinators).await.is_ok_and(|(all, _)| all.iter().any(is_away)) {
+            true => " when it is back: it is not connected",
+            false => "",
+        };
+    out::done(args.json, &args.name, done, format!("`{}` gets {now}{when}", args.name))
 }
 
 async fn remove(args: args::AgentNamed) -> Result<(), Failure> {

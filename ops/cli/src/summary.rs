@@ -236,8 +236,9 @@ impl Summary {
 
     /// Where the run may go on, the commands that are left.
     pub fn going_on(&self, asked: &str) -> Vec<String> {
-        let verbs = ["watch", "cancel"].into_iter().filter(|_| self.result == UNKNOWN);
-        verbs.map(|verb| format!("stead {verb}{asked}")).collect()
+        let force = if self.cancel_reason.is_some() { " --force" } else { "" };
+        let all = [format!("stead watch{asked}"), format!("stead cancel{asked}{force}")];
+        all.into_iter().filter(|_| self.result == UNKNOWN).collect()
     }
 
     /// The object, on one line.

@@ -110,7 +110,16 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let login = ["login", "--token", &leaked, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "mallory.json"]].concat()).ended(2);
 
+    let mut waits =
+        place.stead(&["submit", "work/gpu.yml", "--wait", "--json", "--context", "ada.json"]);
+    let mut waits = waits.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map(Result::unwrap);
+    told.find(|line| line.contains("waits: ")).unwrap();
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
+    assert!(told.any(|line| line.contains("which may go on")));
+    let left = Said::of(waits.wait_with_output().unwrap()).ended(2).json();
+    assert_eq!(left["result"], "unknown");
+    place.run(&["cancel", left["run"].as_str().unwrap(), "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(2).said("access was revoked");
     place.run(&["bridge", "list", "--context", "ada.json"]).ended(2).said("access was revoked");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);

@@ -49,3 +49,4 @@ mod teams;
 mod told;
 mod toolkit;
 mod unfit;
+mod waiting;

@@ -63,6 +63,10 @@ pub enum Wait {
     NotConnected {
         agents: Vec<String>,
     },
+    /// They have said that they leave, or were away for long.
+    Left {
+        agents: Vec<String>,
+    },
     NotTaking {
         agents: Vec<String>,
     },
@@ -104,6 +108,7 @@ impl Wait {
             | Self::MaxParallel { .. }
             | Self::Slots { .. }
             | Self::NotConnected { .. }
+            | Self::Left { .. }
             | Self::NotTaking { .. }
             | Self::Declined { .. }
             | Self::Elsewhere { .. }
@@ -140,6 +145,7 @@ impl Wait {
                 | Self::Target { .. }
                 | Self::Slots { .. }
                 | Self::NotConnected { .. }
+                | Self::Left { .. }
                 | Self::NotTaking { .. }
                 | Self::Declined { .. }
                 | Self::Elsewhere { .. }
@@ -225,6 +231,9 @@ impl fmt::Display for Wait {
             ),
             Self::NotConnected { agents } => {
                 write!(f, "the agents that could run it are not connected: {}", agents.join(", "))
+            }
+            Self::Left { agents } => {
+                write!(f, "the agents that could run it have left: {}", agents.join(", "))
             }
             Self::NotTaking { agents } => write!(
                 f,

@@ -38,7 +38,7 @@ fn a_job_in_line_says_who_is_ahead() {
          2s  uncordon A1
          2s  complete L1 success
          2s  retire-agent agent-1
-         2s  show wait job-3 agent-1   -> the agents that could run it are not connected: A1",
+         2s  show wait job-3 agent-1   -> the agents that could run it have left: A1",
     );
 }
 

@@ -34,7 +34,9 @@ pub enum Input {
     },
     /// The run cannot be followed any further.
     Broken(Failure),
-    /// Likewise, but it may go on.
+    /// Likewise by this caller, whose access has ended, say. It may go on.
+    Refused(Failure),
+    /// Likewise, for the farm stays away. It may go on.
     Away(Failure),
 }
 
@@ -90,7 +92,7 @@ fn broken(at: &Coordinators, status: tonic::Status) -> Input {
             Input::Away(anyhow::anyhow!("its `stead run` is gone").into())
         }
         true => Input::Away(failure(what, status)),
-        false => Input::Broken(failure(what, status)),
+        false => Input::Refused(failure(what, status)),
     }
 }
 

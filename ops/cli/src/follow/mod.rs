@@ -32,7 +32,7 @@ use crate::screen::render::{
 use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
 use crate::signals::Signals;
-use crate::summary::{Left, cancelled_steps, failed_steps};
+use crate::summary::{Left, Summary, cancelled_steps, failed_steps};
 use crate::text::clean;
 
 pub use over::{Options, Over};
@@ -102,6 +102,7 @@ pub(crate) async fn follow(
         lacks_agents: false,
         is_away: false,
         left: Left::default(),
+        began: Instant::now(),
     };
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -212,6 +213,7 @@ struct Follower<'a> {
     /// The farm is given up on.
     is_away: bool,
     left: Left,
+    began: Instant,
 }
 
 impl Follower<'_> {
@@ -279,6 +281,14 @@ impl Follower<'_> {
                 }
             }
             Input::Broken(failure) => return Err(failure),
+            Input::Refused(failure) => {
+                if self.options.json {
+                    let wall_ms = self.began.elapsed().as_millis() as u64;
+                    let summary = Summary::new(self.view.run(), self.view.jobs(), wall_ms);
+                    crate::out::line(summary.with(self.left.clone(), &self.options.asked).json())?;
+                }
+                return Err(failure);
+            }
             Input::Away(failure) => {
                 self.screen.clear();
                 crate::exit::tell(&failure);
@@ -333,8 +343,11 @@ impl Follower<'_> {
                         if self.view.jobs().count() > 1 {
                             self.screen.prose(LEAVE_IT_OUT);
                         }
-                        self.screen
-                            .line(format!("  to end it now: stead cancel{}", self.options.asked));
+                        let force = if self.view.run().cancelling { " --force" } else { "" };
+                        self.screen.line(format!(
+                            "  to end it now: stead cancel{}{force}",
+                            self.options.asked
+                        ));
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! Jobs that no agent can take.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use steading_model::RunId;
 use steading_proto::v1;
@@ -10,14 +10,13 @@ use crate::reach::Reach;
 use crate::text::{clean, count};
 use crate::{explain, runs};
 
-/// The newest runs that are looked at for jobs that no agent can take, those of them that go on, and
-/// for how long.
+/// The newest runs that are looked at, and for how long. In the second half of that no other is begun with.
 const RUNS_MAX: u32 = 200;
-const OPEN_RUNS_MAX: usize = 20;
 pub(super) const LOOK_MAX: Duration = Duration::from_secs(3);
 
 /// The jobs of the newest open runs that no agent that is known could take.
 pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
+    let began = Instant::now();
     let request = v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() };
     let runs = runs::listed(reach, request).await?;
     let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
@@ -25,9 +24,19 @@ pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanatio
     let open = open.filter(|run| run.trust() != v1::Trust::Foreign);
     let mut found = Vec::new();
     // Those of the oldest have waited longest.
-    for id in open.rev().take(OPEN_RUNS_MAX).map(|run| RunId::from_counter(run.run_id)) {
+    let mut open = open.rev().map(|run| RunId::from_counter(run.run_id));
+    for id in open.by_ref() {
         let jobs = explain::jobs(reach, id, String::new()).await?;
         found.extend(jobs.into_iter().filter(|job| job.hopeless).map(|job| (id, job)));
+        if began.elapsed() > LOOK_MAX / 2 {
+            break;
+        }
+    }
+    if let left @ 1.. = open.count() {
+        eprintln!(
+            "warning: there was no time to look for jobs that no agent can take in {}",
+            count(left as u64, "newer run")
+        );
     }
     Ok(found)
 }

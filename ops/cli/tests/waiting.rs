@@ -1,0 +1,74 @@
+//! Jobs that wait on a farm: what is said of them is true, and the commands that are offered work.
+
+use std::process::{Child, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::farm::Farm;
+use crate::support::{Place, Said, wait_for};
+
+struct Team(Farm, Place);
+
+impl Team {
+    fn with(jobs: &str) -> Self {
+        let team = Self(Farm::start(), Place::empty());
+        team.1.write("p.yml", format!("on: push\njobs: {{{jobs}}}"));
+        team
+    }
+
+    fn start(&self, words: &str) -> Child {
+        let words = Vec::from_iter(words.split(' ').chain(["--coordinator", &self.0.endpoint]));
+        self.1.stead(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    }
+
+    fn run(&self, words: &str) -> Said {
+        Said::of(self.start(words).wait_with_output().unwrap())
+    }
+}
+
+fn terminate(child: u32) {
+    kill(Pid::from_raw(child.try_into().unwrap()), Signal::SIGTERM).unwrap();
+}
+
+#[test]
+fn status_names_a_job_whose_only_agent_has_left() {
+    let team = Team::with("a: {runs-on: rare, steps: [run: 'true']}");
+    let agent = team.start("agent --data-dir agent --user self --name one --labels rare");
+    let pid = agent.id();
+    team.run("submit p.yml --wait").ended(0);
+    terminate(pid);
+    agent.wait_with_output().unwrap();
+    team.run("submit p.yml").ended(0);
+
+    team.run("status").ended(3).said("`a` of run-2: the agents that could run it have left: one");
+}
+
+#[test]
+fn status_names_a_job_that_no_agent_can_take_behind_many_runs_that_wait_their_turn() {
+    let team = Team::with("a: {runs-on: host, steps: [run: exec tail -f /dev/null]}");
+    (0..21).for_each(|_| drop(team.run("submit p.yml").ended(0)));
+    team.1.replace("p.yml", "host", "nowhere");
+    team.run("submit p.yml").ended(0);
+
+    let said = team.run("status");
+    assert!(
+        said.out.contains("of run-22: no agent has label") || said.err.contains("warning: "),
+        "{said}"
+    );
+}
+
+#[test]
+fn the_command_that_ends_a_run_now_does_so_where_it_is_being_cancelled_already() {
+    let team = Team::with(
+        "a: {runs-on: host, steps: [run: echo begun; exec tail -f /dev/null]}, \
+         b: {runs-on: nowhere, needs: a, if: always(), steps: [run: 'true']}",
+    );
+    wait_for(team.start("submit p.yml --wait"), &["| begun"], || {
+        team.run("cancel 1").ended(0);
+        let said = wait_for(team.start("watch 1"), &["to end it now"], || {
+            drop(team.run("cancel 1 --force").ended(0))
+        });
+        said.said("run-1 --force\n");
+    });
+}
