@@ -143,7 +143,7 @@ impl<'a> Background<'a> {
         let (actions, with_pre) = (job.actions.clone(), job.with_pre.clone());
         let (admission, matchers) = (job.admission.clone(), job.matchers.clone());
         let run = async move {
-            let signals = Signals { cancel, stop };
+            let signals = Signals { cancel, stop, ..Signals::default() };
             let mut host = Host {
                 supervisor: &mut supervisor,
                 containers: &mut containers,

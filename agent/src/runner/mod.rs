@@ -136,6 +136,8 @@ pub struct Signals {
     pub cancel: CancellationToken,
     /// The job ends here and now: the agent leaves, or the lease is lost.
     pub stop: CancellationToken,
+    /// The machine is about to go away: what fails from now on may do so for that.
+    pub notice: CancellationToken,
 }
 
 /// Runs all steps of the job and says how it ended. `progress` hears of every step.
@@ -228,7 +230,7 @@ struct Job<'a> {
     end: JobEnd,
     /// Of the step that made the job fail.
     failed_class: Option<FailureClass>,
-    /// By that step's own fault, and before anybody stopped it.
+    /// By that step's own fault, and before a stop or a notice.
     has_failed: bool,
     /// Those of others that are here, by what `uses:` calls them.
     actions: BTreeMap<String, Arc<Prepared>>,
@@ -284,8 +286,9 @@ impl Job<'_> {
         if breaks {
             self.failed_class = end.class;
             self.end.message = failed_by(&name, &end.message);
-            self.has_failed |=
-                end.class == Some(FailureClass::User) && !self.signals.stop.is_cancelled();
+            let is_disturbed =
+                self.signals.stop.is_cancelled() || self.signals.notice.is_cancelled();
+            self.has_failed |= end.class == Some(FailureClass::User) && !is_disturbed;
         }
         self.end.lost |= end.lost;
         self.tell_job(index, &end.summary, end.said.annotations);
@@ -393,10 +396,13 @@ impl Job<'_> {
 
     /// Evaluates the outputs and sums up.
     async fn finish(mut self) -> JobEnd {
-        // To cut its clean-up off makes no other attempt of it, which might pass.
-        self.end.is_settled |= self.has_failed || self.clock.timed_out;
-        if self.has_failed && self.signals.stop.is_cancelled() {
-            self.state.scope.status = Status::Failure;
+        // To cut its clean-up off makes no other attempt of it, which might pass. But that goes on with a rollout's
+        // return, and gives the outputs that the run would go on with.
+        if self.state.spec.environment.is_none() && !self.state.spec.may_fail {
+            self.end.is_settled |= self.has_failed || self.clock.timed_out;
+            if self.has_failed && self.signals.stop.is_cancelled() {
+                self.state.scope.status = Status::Failure;
+            }
         }
         self.notice_cancel();
         self.give_outputs().await;

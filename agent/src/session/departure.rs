@@ -57,6 +57,11 @@ impl Agent {
         self.departure.leaving.run_until_cancelled(orders.wait_for(Option::is_some)).await;
     }
 
+    /// Whether it is to be empty, and its machine stays.
+    pub(super) fn is_only_drained(&self) -> bool {
+        self.is_leaving() && !self.departure.leaving.is_cancelled()
+    }
+
     /// The coordinator wants the agent empty, or no longer does.
     pub(super) fn ordered(&self, empty: Option<v1::Empty>) {
         let wanted = empty.filter(|empty| empty.wanted);
@@ -93,6 +98,7 @@ impl Agent {
         let until = Instant::now() + window;
         tracing::info!(?window, held = self.held.leases().len(), "the agent leaves");
         self.departure.leaving.cancel();
+        self.held.all().iter().for_each(|held| held.signals.notice.cancel());
         let reserve = Duration::from_millis(RESERVE_MS).min(window / 2);
         let leave = async {
             tokio::join!(self.hand_back(Some(window), true), self.stop_by(Some(until - reserve)));

@@ -46,6 +46,9 @@ const LATE_MS_MAX: u64 = 10_000;
 /// has to fit into what is left of the window, too.
 const LEAVING_MS_MAX: u64 = 1_500;
 
+/// How much longer at the deadline of a drain, where no window ends.
+const DRAINED_MS_MAX: u64 = 15_000;
+
 /// Gives the lease back, its processes gone.
 pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
     let request = v1::ReleaseLeaseRequest {
@@ -110,6 +113,10 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
     };
     let out_of_time = async {
         held.left().await;
+        if agent.is_only_drained() {
+            let notice = held.signals.notice.cancelled();
+            let _ = tokio::time::timeout(Duration::from_millis(DRAINED_MS_MAX), notice).await;
+        }
         tokio::time::sleep(Duration::from_millis(LEAVING_MS_MAX)).await;
     };
     tokio::pin!(work);

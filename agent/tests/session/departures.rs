@@ -104,3 +104,22 @@ async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
     assert_eq!(farm.result(&report).steps[1].outcome, "cancelled");
     farm.stop().await;
 }
+
+#[tokio::test]
+async fn what_fails_after_a_notice_and_is_cut_off_gets_another_attempt() {
+    let mut farm = Farm::start().await;
+    farm.hello(&[]).await;
+    let fails = run_step("echo on >> MARK; while [ ! -e GO ]; do sleep 0.01; done; exit 7");
+    let clean_up = run_step("echo cleans >> MARK; sleep 1000");
+    let clean_up = StepSpec { condition: Some(text("always()")), ..clean_up };
+    farm.run_steps(1, vec![fails, clean_up]).await;
+    farm.until_marked().await;
+    farm.leave.cancel();
+    farm.handed_back().await;
+    std::fs::remove_file(farm.mark()).unwrap();
+    std::fs::write(farm.dir.path().join("go"), "").unwrap();
+    assert_eq!(farm.until_marked().await, "cleans");
+    farm.shutdown.cancel();
+    assert_eq!(farm.released().await.failure_class(), v1::FailureClass::Preempted);
+    farm.stop().await;
+}

@@ -147,6 +147,9 @@ pub struct JobSpec {
     pub cpu_milli: u32,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory_mib: u32,
+    /// `continue-on-error`: those that need it go on with what it leaves, though it fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_fail: bool,
     /// How long it may go on once it is cancelled, milliseconds. `None`: it does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancel_timeout_ms: Option<u64>,

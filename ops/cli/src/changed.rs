@@ -15,7 +15,7 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<S
     let known = LazyCell::new(|| files_in(source));
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
-        let path = resolved(&meant(&line, source, here));
+        let path = resolved(&meant(&line, (source, here), &|| known.contains(&line)));
         // A folder above the source has all of it.
         let path = if source.starts_with(&path) { source.to_owned() } else { path };
         let Some(name) = path.strip_prefix(source).ok().filter(|_| !line.is_empty()) else {
@@ -53,18 +53,19 @@ fn files_in(folder: &Path) -> BTreeSet<String> {
     files.unwrap_or_default().split_terminator('\0').map(str::to_owned).collect()
 }
 
-fn meant(line: &str, source: &Path, here: &Path) -> PathBuf {
+/// `is_known`: whether git has a file of that name in the source.
+fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool) -> PathBuf {
     let (there, from_here) = (source.join(line), here.join(line));
     let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
-    if is_dotted || !there.exists() && from_here.exists() {
+    if is_dotted
+        || !there.exists() && from_here.exists() && (from_here.starts_with(source) || !is_known())
+    {
         return from_here;
     }
     // Git names them from the top of the repository, of which the source may be a folder.
     let from_top = repository_of(source).map(|top| top.join(line));
-    // Of a file that is gone, the folders that are left tell.
-    let gone = |path: &Path| path.ancestors().take_while(|it| !it.exists()).count();
     let is_meant =
-        |it: &PathBuf| !there.exists() && (it.starts_with(source) || gone(it) < gone(&there));
+        |it: &PathBuf| !there.exists() && (it.starts_with(source) || it.exists() && !is_known());
     from_top.filter(is_meant).unwrap_or(there)
 }
 

@@ -13,7 +13,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{dup2_stderr, dup2_stdout};
 
 /// What is held for the reader, bytes. Beyond that the answer waits for it.
-const HELD_BYTES_MAX: usize = 256 << 20;
+const HELD_BYTES_MAX: usize = 128 << 20;
 
 /// Stands between stdout and its pipe. When it is dropped it waits until all is read, or the reader has gone.
 #[derive(Debug)]
@@ -81,10 +81,7 @@ fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result
             return Ok(());
         }
         is_over |= !end.is_empty();
-        if input.contains(PollFlags::POLLIN) {
-            let read = from.read(&mut part)?;
-            held.extend(&part[..read]);
-        }
+        // Nothing piles up for a reader that keeps pace.
         if output.contains(PollFlags::POLLOUT) {
             // So much fits for sure.
             let (first, _) = held.as_slices();
@@ -96,6 +93,9 @@ fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result
                 }
                 written => drop(held.drain(..written?)),
             }
+        } else if input.contains(PollFlags::POLLIN) {
+            let read = from.read(&mut part)?;
+            held.extend(&part[..read]);
         }
     }
 }

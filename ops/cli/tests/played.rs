@@ -131,7 +131,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
 #[test]
 fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_nothing() {
     let place = repository();
-    for file in ["api/a.c", "LICENSE", "web/lib/a", "web/docs/a.md"] {
+    for file in ["api/a.c", "LICENSE", "README", "web/README", "web/lib/a", "web/docs/a.md"] {
         place.write(file, "");
     }
     let job = "{runs-on: host, steps: [run: 'true']}";
@@ -140,6 +140,7 @@ fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_n
         format!("on: {{push: {{paths-ignore: ['docs/**']}}}}\njobs: {{a: {job}}}"),
     );
     commit(&place, "all");
+    git(&place, &["rm", "web/README"]);
     for (here, changed, starts) in [
         ("", "web/lib/a", true),
         ("", "web/docs/a.md", false),
@@ -148,7 +149,8 @@ fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_n
         ("", "", false),
         ("web", "LICENSE", false),
         ("web", "api/a.c", false),
-        ("web", "api/gone.c", false),
+        ("web", "README", true),
+        ("", "README", true),
         ("web", "../api", false),
         ("web", "lib/gone", true),
         // Nothing tells whose it was.

@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::farm::Farm;
-use crate::support::{Place, Said, wait_for};
+use crate::support::{Place, Said, seen_by_jobs, wait_for};
 
 struct Team(Farm, Place);
 
@@ -53,7 +53,7 @@ fn status_names_a_job_that_no_agent_can_take_behind_many_runs_that_wait_their_tu
 
     let said = team.run("status");
     assert!(
-        said.out.contains("of run-22: no agent has label") || said.err.contains("warning: "),
+        said.out.contains("of run-22: no agent has label") || said.err.contains("no time to look"),
         "{said}"
     );
 }
@@ -71,4 +71,24 @@ fn the_command_that_ends_a_run_now_does_so_where_it_is_being_cancelled_already()
         });
         said.said("run-1 --force\n");
     });
+}
+
+#[test]
+fn a_job_that_may_fail_is_made_again_where_a_drain_cuts_off_what_gives_its_outputs() {
+    let dir = seen_by_jobs();
+    let gives = format!(
+        "mkdir {}/first && echo begun && tail -f /dev/null; echo it=given >$GITHUB_OUTPUT",
+        dir.path().display()
+    );
+    let team = Team::with(&format!(
+        "a: {{runs-on: host, continue-on-error: true, outputs: {{it: '${{{{ steps.s.outputs.it }}}}'}}, \
+         steps: [run: exit 1, {{id: s, if: always(), run: '{gives}'}}]}}, \
+         b: {{runs-on: host, needs: a, steps: [run: 'echo got [${{{{ needs.a.outputs.it }}}}]']}}"
+    ));
+    let said = wait_for(team.start("submit p.yml --wait"), &["| begun"], || {
+        let agent = team.run("agents --json").json()["name"].as_str().unwrap().to_owned();
+        team.run(&format!("agent drain {agent} --force --monitor"));
+        team.run(&format!("agent uncordon {agent}")).ended(0);
+    });
+    said.ended(0).said("got [given]");
 }

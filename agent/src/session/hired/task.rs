@@ -126,7 +126,10 @@ impl<'a> Reporter<'a> {
         };
         tokio::select! {
             () = self.finish(&end) => (),
-            () = patience => tracing::warn!("the forge has not heard how a job ended"),
+            () = patience => {
+                tracing::warn!("the forge has not heard how a job ended");
+                end.is_settled = false;
+            }
         }
         end
     }

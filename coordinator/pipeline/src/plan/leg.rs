@@ -167,6 +167,7 @@ impl<'a> Planner<'a> {
             timeout_ms: milliseconds(minutes),
             cpu_milli: self.resources(job).cpu_milli,
             memory_mib: self.resources(job).memory_mib,
+            may_fail: continue_on_error,
             cancel_timeout_ms: cancel_minutes
                 .map(|minutes| milliseconds(minutes.clamp(0.0, TIMEOUT_MINUTES_MAX))),
             environment,
