@@ -22,8 +22,12 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Failure | Conclusion::Cancelled) => {
                 tried_again.insert(key);
             }
-            // What an earlier attempt skipped was not for this cancel, and tells a call which matrix it has.
-            Some(Conclusion::Skipped) if run.cancel.is_some() && is_of_last_attempt(job, run) => {
+            // What was skipped before was not for this cancel: what came behind it may have deployed. That of an earlier
+            // attempt also tells a call which matrix it has.
+            Some(Conclusion::Skipped)
+                if run.cancel.as_ref().is_some_and(|it| job.queued >= it.at)
+                    && is_of_last_attempt(job, run) =>
+            {
                 again.insert(key);
             }
             Some(Conclusion::Skipped) if key.len() >= NAME_BYTES_MAX => long.push(key),
@@ -135,5 +139,20 @@ mod tests {
             assert_eq!(attempts, [("c/new", 2), ("c/old", 1)]);
             assert_eq!(Vec::from_iter(of_unknown_attempt(state, run)), unknown);
         }
+    }
+
+    #[test]
+    fn nor_what_came_behind_a_job_that_was_skipped_before_it() {
+        let mut stage = Stage::default();
+        stage.tell(
+            "0s agent A1
+             0s admit R1 nightly(skipped) deploy smoke
+             0s assign job-2 agent-1
+             1s complete L1 success
+             2s cancel run-1 Q1",
+        );
+        let pipeline = [("deploy", vec!["nightly"]), ("smoke", vec!["deploy"])];
+        let run = stage.state.run(RunId::from_counter(1)).unwrap();
+        assert_eq!(keys_to_plan_again(&pipeline, &stage.state, run), [""; 0]);
     }
 }

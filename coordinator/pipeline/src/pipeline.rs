@@ -200,6 +200,13 @@ pub struct Job {
     pub column: u32,
 }
 
+impl Job {
+    /// Its own, or else those of its pipeline or caller. These are meant for flaky tests, and repeat no deploy.
+    pub(crate) fn retries_or(&self, of_all: Option<u32>) -> Option<u32> {
+        self.retries.or(of_all.filter(|_| self.environment.is_none()))
+    }
+}
+
 /// `uses:` of a job, and what goes along.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Call {

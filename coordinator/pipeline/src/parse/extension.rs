@@ -80,7 +80,7 @@ fn apply_pipeline_fields(
     for ParsedJob { job, .. } in jobs {
         job.spot = job.spot.or(spot);
         job.deadline_ms = job.deadline_ms.or(deadline_ms);
-        job.retries = job.retries.or(retries);
+        job.retries = job.retries_or(retries);
     }
 }
 

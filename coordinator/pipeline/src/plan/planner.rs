@@ -147,7 +147,7 @@ impl<'a> Planner<'a> {
             priority: priority.unwrap_or(self.submission.pipeline.priority),
             spot: job.spot.or(within.spot),
             deadline_ms: job.deadline_ms.or(within.deadline_ms).unwrap_or(0),
-            retries: job.retries.or(within.retries).unwrap_or(0),
+            retries: job.retries_or(within.retries).unwrap_or(0),
             concurrency: None,
             deploys: None,
             outlives_cancel: false,

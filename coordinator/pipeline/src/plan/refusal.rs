@@ -28,11 +28,19 @@ pub(super) fn refusal(
     let ancestors = Ancestors::new(results, job, matches!(halt, Halt::Cancelled | Halt::Lost));
     let condition = job.condition.as_ref().map_or("", |text| text.value.as_str());
     planner.ledger.note_expression(condition, true);
+    let would_run = || {
+        expression::condition(condition, contexts, &Ancestors::new(results, job, false))
+            .unwrap_or(true)
+    };
     match expression::condition(condition, contexts, &ancestors) {
         // Nothing else may tell that this call has not done its work.
         Ok(false) if halt == Halt::Lost => Some(Verdict::Stop(
             "a newer one has cancelled its call, in their concurrency group".to_owned(),
         )),
+        // Likewise: with what has succeeded before, it would be a success.
+        Ok(false) if halt == Halt::Cancelled && !planner.within.keys.is_empty() && would_run() => {
+            Some(Verdict::Stop("the run is cancelled".to_owned()))
+        }
         Ok(false) => Some(skipped(planner, results, (job, condition), contexts, &ancestors)),
         Ok(true) => {
             // Nothing was cancelled that `cancelled()` would have to undo: so both must hold.

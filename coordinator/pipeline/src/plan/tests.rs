@@ -90,6 +90,45 @@ jobs:
 }
 
 #[test]
+fn a_call_of_which_a_cancel_has_kept_a_job_from_running_is_no_success() {
+    let caller = "on: push
+jobs:
+  ci: {uses: ./p.yml}
+  deploy: {needs: ci, if: always() && needs.ci.result == 'success', runs-on: x, steps: []}
+";
+    for (condition, want) in [
+        ("success()", "stop ci / test, skip deploy; complete"),
+        ("github.event_name == 'schedule'", "skip ci / test, run deploy; complete"),
+    ] {
+        let job = "runs-on: x, steps: []";
+        let called = format!(
+            "on: workflow_call\njobs:\n  build: {{{job}}}\n  test: {{needs: build, if: {condition}, {job}}}"
+        );
+        let mut run = Story::calling(caller, &[("p.yml", &called)]);
+        run.plan();
+        run.happens("cancel");
+        run.happens("ci/build success");
+        assert_eq!(describe(&run.plan()), want);
+    }
+}
+
+#[test]
+fn only_its_own_retry_repeats_a_job_with_an_environment() {
+    let jobs = "jobs:
+  a: {runs-on: x, steps: []}
+  b: {runs-on: x, environment: prod, steps: []}
+  c: {runs-on: x, environment: prod, x-steading: {retry: 1}, steps: []}
+";
+    let caller = "on: push\njobs: {all: {uses: ./p.yml, x-steading: {retry: 2}}}";
+    for mut run in [
+        Story::new(&format!("on: push\nx-steading: {{retry: 2}}\n{jobs}")),
+        Story::calling(caller, &[("p.yml", &format!("on: workflow_call\n{jobs}"))]),
+    ] {
+        assert_eq!(Vec::from_iter(run.plan().jobs.iter().map(|it| it.retries)), [2, 0, 1]);
+    }
+}
+
+#[test]
 fn a_job_whose_time_was_over_is_cancelled_to_those_who_need_it() {
     check(
         "on: push
