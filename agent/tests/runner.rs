@@ -155,12 +155,17 @@ async fn a_cancelled_job_still_runs_what_always_runs() {
 
 #[tokio::test]
 async fn the_job_s_clock_stands_still_while_its_processes_are_frozen() {
-    let mut job = job(vec![run_step("touch $RUNNER_TEMP/ready; sleep 2; echo done")]);
+    let step = "{run: touch $RUNNER_TEMP/ready; sleep 2; echo done, shell: sh}";
+    let write =
+        format!("mkdir a; echo 'runs: {{using: composite, steps: [{step}]}}' >a/action.yml");
+    // So does that of an action's steps.
+    let action = StepSpec { timeout_minutes: Some(text("0.1")), ..uses("./a", &[]) };
+    let mut job = job(vec![run_step(&write), action]);
     job.spec.timeout_ms = 6_000;
     // Longer than the job has.
     job.frozen_when = Some(("t/ready", Duration::from_secs(7)));
-    let ended = job.check("success").await;
-    assert_eq!(ended.log(0), "done\n");
+    let ended = job.check("success success").await;
+    assert!(ended.log(1).ends_with("\ndone\n"), "{}", ended.log(1));
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use steading_pipeline::CacheMode;
 use steading_pipeline::action::{Action, ActionImage, ActionReference, RemoteAction, Runs};
 use steading_pipeline::expression::{Object, Status, Value};
 use steading_pipeline::job::{StepKind, StepSpec, Text};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::end::StepEnd;
@@ -281,8 +280,10 @@ impl Job<'_> {
             Status::Failure => Conclusion::Failure,
             Status::Cancelled => Conclusion::Cancelled,
         };
-        if self.signals.stop.is_cancelled() || whole.outcome == Conclusion::Cancelled {
-            (whole.outcome, whole.class) = (Conclusion::Cancelled, None);
+        if self.signals.stop.is_cancelled() && !whole.stands
+            || whole.outcome == Conclusion::Cancelled
+        {
+            (whole.outcome, whole.class, whole.stands) = (Conclusion::Cancelled, None, false);
             whole.message = "cancelled".to_owned();
         } else if over {
             let minutes = super::end::minutes(given.timeout);
@@ -326,7 +327,7 @@ impl Job<'_> {
             folder: path_text(&action.folder),
             repository: action.repository.as_ref().map(|known| known.action.clone()),
             job: outer.job(),
-            ends_at: given.timeout.map(|timeout| Instant::now() + timeout),
+            clock: given.timeout.map(|timeout| self.clock.another(timeout)),
             depth,
         };
         Ok(Scope { env, within: Some(within), ..Scope::new() })
@@ -339,7 +340,7 @@ impl StepEnd {
         let Turn { name, end, breaks, .. } = turn;
         if breaks {
             self.message = format!("`{name}`: {}", end.message);
-            (self.class, self.exit) = (end.class, end.exit);
+            (self.class, self.exit, self.stands) = (end.class, end.exit, end.stands);
         }
         self.lost |= end.lost;
         self.tell(&end.summary, end.said.annotations);

@@ -23,7 +23,7 @@ use super::end::StepEnd;
 use super::stages::Stages;
 use super::state::JobState;
 use super::turn::{Place, Turn, name_of};
-use super::{Before, Host, Job, JobEnd, Signals};
+use super::{Before, Host, Job, JobEnd};
 use crate::cached::History;
 
 /// Runs the job's own steps. When this returns, nothing runs in the background.
@@ -135,15 +135,13 @@ impl<'a> Background<'a> {
         let (environment, runner) = (host.environment.clone(), host.runner.clone());
         let ends = CancellationToken::new();
         let workspace = job.state.workspace.beside(index);
-        let (turns, cancel, stop) =
-            (Arc::clone(&self.turns), job.signals.cancel.clone(), job.signals.stop.clone());
+        let (turns, signals) = (Arc::clone(&self.turns), job.signals.clone());
         let (state, clock, stages) = (job.state.fork(), job.clock.clone(), job.stages.take(index));
         self.open.insert(index, ends.clone());
         let Job { since, turns: counted, debug, logs, progress, .. } = *job;
         let (actions, with_pre) = (job.actions.clone(), job.with_pre.clone());
         let (admission, matchers) = (job.admission.clone(), job.matchers.clone());
         let run = async move {
-            let signals = Signals { cancel, stop, ..Signals::default() };
             let mut host = Host {
                 supervisor: &mut supervisor,
                 containers: &mut containers,

@@ -43,6 +43,15 @@ impl Clock {
         Self { window, ..self }
     }
 
+    /// One that begins now, and stands still with this.
+    pub(super) fn another(&self, timeout: Duration) -> Self {
+        Self::new(timeout, self.lease.clone())
+    }
+
+    pub(super) fn left(&self) -> Duration {
+        self.end().saturating_duration_since(Instant::now())
+    }
+
     pub(super) fn is_over(&self) -> bool {
         Instant::now() >= self.end()
     }
@@ -54,8 +63,7 @@ impl Clock {
     /// Waits until [`Self::is_over`].
     pub(super) async fn over(&self) {
         while !self.is_over() {
-            let left = self.end().saturating_duration_since(Instant::now());
-            tokio::time::sleep(left.max(Duration::from_millis(FROZEN_POLL_MS))).await;
+            tokio::time::sleep(self.left().max(Duration::from_millis(FROZEN_POLL_MS))).await;
         }
     }
 

@@ -24,6 +24,8 @@ pub(super) struct StepEnd {
     pub(super) exit: Option<Exit>,
     /// As [`StepResult::failed_at`].
     pub(super) failed_at: Option<u64>,
+    /// It has failed by its own fault, before a stop or a notice.
+    pub(super) stands: bool,
     /// One line for people; empty where nothing is to be said.
     pub(super) message: String,
     pub(super) class: Option<FailureClass>,
@@ -59,6 +61,7 @@ impl StepEnd {
             outputs: Vec::new(),
             exit: None,
             failed_at: None,
+            stands: false,
             message: message.into(),
             class: (outcome == Conclusion::Failure).then_some(FailureClass::User),
             cached: false,

@@ -286,9 +286,7 @@ impl Job<'_> {
         if breaks {
             self.failed_class = end.class;
             self.end.message = failed_by(&name, &end.message);
-            let is_disturbed =
-                self.signals.stop.is_cancelled() || self.signals.notice.is_cancelled();
-            self.has_failed |= end.class == Some(FailureClass::User) && !is_disturbed;
+            self.has_failed |= self.stands(&end);
         }
         self.end.lost |= end.lost;
         self.tell_job(index, &end.summary, end.said.annotations);
@@ -318,6 +316,13 @@ impl Job<'_> {
             moves: step.and_then(builtin::moves),
         };
         all.insert(at, result);
+    }
+
+    /// As [`StepEnd::stands`], of one that has ended, or does now.
+    fn stands(&self, end: &StepEnd) -> bool {
+        let is_disturbed = self.signals.stop.is_cancelled() || self.signals.notice.is_cancelled();
+        let is_own = end.class.is_some_and(|class| !class.is_infrastructure());
+        end.stands || end.outcome == Conclusion::Failure && is_own && !is_disturbed
     }
 
     /// Adds what a step told of itself to what the job tells.
@@ -399,9 +404,13 @@ impl Job<'_> {
         // To cut its clean-up off makes no other attempt of it, which might pass. But that goes on with a rollout's
         // return, and gives the outputs that the run would go on with.
         if self.state.spec.environment.is_none() && !self.state.spec.may_fail {
-            self.end.is_settled |= self.has_failed || self.clock.timed_out;
-            if self.has_failed && self.signals.stop.is_cancelled() {
+            let stands = self.has_failed || self.clock.timed_out;
+            if stands
+                && !std::mem::replace(&mut self.end.is_settled, true)
+                && self.signals.stop.is_cancelled()
+            {
                 self.state.scope.status = Status::Failure;
+                self.annotate("warning", "its agent has stopped the job: a step that cleans up was cut off, and those behind it have not run");
             }
         }
         self.notice_cancel();

@@ -7,7 +7,8 @@ use std::time::Duration;
 use steading_model::Conclusion;
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{Contexts, Object, Status, Value};
-use tokio::time::Instant;
+
+use super::clock::Clock;
 
 /// How many actions may lead to a step: as many as for GitHub's runner.
 pub(super) const DEPTH_MAX: usize = 10;
@@ -40,8 +41,8 @@ pub(super) struct Within {
     pub(super) repository: Option<RemoteAction>,
     /// How the job went when the steps began.
     pub(super) job: Status,
-    /// When the time of a step that leads here is over.
-    pub(super) ends_at: Option<Instant>,
+    /// The time of a step that leads here.
+    pub(super) clock: Option<Clock>,
     /// How many actions lead here.
     pub(super) depth: usize,
 }
@@ -86,8 +87,7 @@ impl Scope {
 
     /// How long a step may take that has this limit of its own.
     pub(super) fn time_left(&self, limit: Option<Duration>) -> Option<Duration> {
-        let ends_at = self.within.as_ref().and_then(|within| within.ends_at);
-        let left = ends_at.map(|at| at.saturating_duration_since(Instant::now()));
+        let left = self.within.as_ref().and_then(|within| within.clock.as_ref()).map(Clock::left);
         [limit, left].into_iter().flatten().min()
     }
 

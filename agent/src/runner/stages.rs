@@ -251,7 +251,7 @@ impl Job<'_> {
         let outer = self.state.scope.clone();
         if let Some(mut scope) = scope {
             // Conditions ask how the job went, and the time of the steps is over by now.
-            scope.within.iter_mut().for_each(|it| (it.job, it.ends_at) = (outer.status, None));
+            scope.within.iter_mut().for_each(|it| (it.job, it.clock) = (outer.status, None));
             self.state.scope = Scope { status: outer.status, ..scope };
         }
         let end = Box::pin(self.stage(place, &step, &action, file, host)).await;

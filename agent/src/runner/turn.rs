@@ -133,7 +133,7 @@ impl Job<'_> {
     ) -> Turn {
         let undecided = matches!(decision, Ok(Err(_)));
         let began = matches!(decision, Ok(Ok(_)));
-        let end = match decision {
+        let mut end = match decision {
             Ok(Ok(None)) => StepEnd::skipped(),
             Ok(Ok(Some((given, problem)))) => {
                 if let Some(problem) = problem {
@@ -149,6 +149,7 @@ impl Job<'_> {
             }
             Ok(Err(message)) | Err(message) => self.refused(place, FailureClass::Config, message),
         };
+        end.stands = self.stands(&end);
         let mut conclusion = end.outcome;
         // As on GitHub, only a step that began is forgiven.
         if conclusion == Conclusion::Failure && began && step.continue_on_error.is_some() {

@@ -46,8 +46,8 @@ const LATE_MS_MAX: u64 = 10_000;
 /// has to fit into what is left of the window, too.
 const LEAVING_MS_MAX: u64 = 1_500;
 
-/// How much longer at the deadline of a drain, where no window ends.
-const DRAINED_MS_MAX: u64 = 15_000;
+/// How much longer at the deadline of a drain, where no window ends: it outlasts an election.
+const DRAINED_MS_MAX: u64 = 60_000;
 
 /// Gives the lease back, its processes gone.
 pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {

@@ -89,20 +89,30 @@ async fn a_job_whose_steps_have_all_passed_is_not_given_back() {
 
 #[tokio::test]
 async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
-    let mut farm = Farm::start().await;
-    farm.hello(&[]).await;
-    let clean_up = run_step("echo on >> MARK; sleep 1000");
-    let clean_up = StepSpec { condition: Some(text("always()")), ..clean_up };
-    farm.run_steps(1, vec![run_step("exit 7"), clean_up]).await;
-    farm.until_marked().await;
-    let report = farm.drained().await;
-    assert_eq!(
-        (report.conclusion(), report.failure_class()),
-        (v1::Conclusion::Failure, v1::FailureClass::User)
-    );
-    assert!(report.message.ends_with("exit code 7"), "{}", report.message);
-    assert_eq!(farm.result(&report).steps[1].outcome, "cancelled");
-    farm.stop().await;
+    use v1::FailureClass::{Timeout, User};
+    let always = |script| StepSpec { condition: Some(text("always()")), ..run_step(script) };
+    let clean_up = "echo on >> MARK; sleep 1000";
+    let action =
+        format!("[{{run: exit 7, shell: sh}}, {{if: failure(), run: {clean_up}, shell: sh}}]");
+    let write =
+        format!("mkdir a; echo 'runs: {{using: composite, steps: {action}}}' >a/action.yml");
+    let too_slow = StepSpec { timeout_minutes: Some(text("0.001")), ..run_step("sleep 1000") };
+    for (steps, class) in [
+        (vec![run_step("exit 7"), always(clean_up)], User),
+        (vec![too_slow, always(clean_up)], Timeout),
+        (vec![run_step(&write), uses("./a", &[])], User),
+    ] {
+        let mut farm = Farm::start().await;
+        farm.hello(&[]).await;
+        farm.run_steps(1, steps).await;
+        farm.until_marked().await;
+        let report = farm.drained().await;
+        assert_eq!((report.conclusion(), report.failure_class()), (v1::Conclusion::Failure, class));
+        assert!(
+            farm.result(&report).annotations.iter().any(|it| it.message.contains("was cut off"))
+        );
+        farm.stop().await;
+    }
 }
 
 #[tokio::test]
