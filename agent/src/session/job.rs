@@ -54,7 +54,7 @@ impl Job {
         let names = Vec::from_iter(lacking.map(|name| name.to_uppercase())).join(", ");
         let names = head(&names, NAMES_BYTES_MAX);
         let whose = match self.spec.secrets.is_empty() {
-            true => "",
+            true => " (`--secret NAME` gives one, on a farm also `stead secret set`)",
             false => {
                 " (as the called workflow names them: see what its caller passes in `secrets`)"
             }

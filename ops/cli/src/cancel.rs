@@ -31,7 +31,7 @@ pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
     match args.json {
         true => out::line(going(id, &arguments, &["watch"])),
         false if args.force => out::line(format_args!("{id} is being cancelled")),
-        false => out::line(format_args!(
+        false => out::prose(format!(
             "{id} is being cancelled; what says `if: always()` goes on unless you add --force"
         )),
     }

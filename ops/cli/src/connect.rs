@@ -175,7 +175,10 @@ impl Backoff {
         let goes_on = self.wait(bound).await;
         let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
         let ms = bound.as_millis() as u64;
-        if goes_on && failing >= SILENT_MAX && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms {
+        if goes_on
+            && (SILENT_MAX..bound).contains(&failing)
+            && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms
+        {
             let most = duration(ms);
             eprintln!("still trying: {} (for {most} at most)", clean(status.message()));
         }

@@ -349,7 +349,7 @@ fn a_job_that_fails_says_which_of_its_secrets_were_empty() {
     let step = format!("{{env: {env}, run: 'test -n \"$A$PASS\"'}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let run = ["run", "p.yml", "--secret", "GIVEN=something"];
-    place.run(&run).ended(1).said("that were empty: KEY\n");
+    place.run(&run).ended(1).said("that were empty: KEY (`--secret NAME` gives one");
     let said = place.run(&[&run[..], &["--env", "PASS=1"]].concat()).ended(0);
     assert!(!said.out.contains("empty"), "{said}");
 }

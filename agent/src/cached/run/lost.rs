@@ -21,8 +21,8 @@ const BUSY: &str = "device or resource busy";
 /// outside alone.
 const BARRED: [&str; 3] = ["invalid argument", "operation not permitted", "permission denied"];
 
-const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: true` has: declare its \
-                            `inputs`, or say `cache: {network: true}`, if it is to be cached";
+const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: true` has: to be cached it \
+                            says `cache: {network: true}`, or its `inputs` if it can do without";
 
 /// What to do for a step that looked for a program which it does not see.
 pub(super) fn missed(executed: &Executed) -> Option<String> {

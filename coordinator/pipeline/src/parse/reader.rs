@@ -159,6 +159,9 @@ impl<'a> Reader<'a> {
                     .find(|(above, keys)| known.contains(above) && keys.contains(&name.as_str()));
                 let hint = match above {
                     Some((it, _)) => format!("it stands below `{it}`, as in `{it}: {{{name}: …}}`"),
+                    None if name == OWN && known.iter().any(|it| OWN_KEYS.contains(it)) => {
+                        format!("what a workflow has below `{OWN}` stands right here")
+                    }
                     None => self
                         .did_you_mean(&name, known)
                         .unwrap_or_else(|| format!("{what} knows {}", list(known.iter().copied()))),
