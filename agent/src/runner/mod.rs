@@ -410,7 +410,7 @@ impl Job<'_> {
                 && self.signals.stop.is_cancelled()
             {
                 self.state.scope.status = Status::Failure;
-                self.annotate("warning", "its agent has stopped the job: a step that cleans up was cut off, and those behind it have not run");
+                self.annotate("warning", "its agent has stopped it after it had failed: what ran was cut off, and no further step has run to clean up");
             }
         }
         self.notice_cancel();
