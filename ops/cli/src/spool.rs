@@ -3,7 +3,8 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read as _, Write as _, stderr, stdout};
+use std::io::ErrorKind::{Interrupted, WouldBlock};
+use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _, stderr, stdout};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::thread::JoinHandle;
@@ -86,11 +87,7 @@ fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result
             // So much fits for sure.
             let (first, _) = held.as_slices();
             match to.write(&first[..first.len().min(PIPE_BUF)]) {
-                Err(error)
-                    if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) =>
-                {
-                    ()
-                }
+                Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => (),
                 written => drop(held.drain(..written?)),
             }
         } else if input.contains(PollFlags::POLLIN) {

@@ -40,15 +40,15 @@ pub fn meant(said: &str, jobs: &[(&str, &str)], goes_on: bool) -> Vec<usize> {
     let is_leg = |key: &str| {
         !goes_on || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()
     };
-    let ways: [&dyn Fn(&str, &str) -> bool; 3] = [
-        &|key, name| is_meant(said, key, name),
-        &|key, _| key.eq_ignore_ascii_case(said),
-        &|key, name| name.strip_prefix(said).is_some_and(|it| it.starts_with(" (")) && is_leg(key),
-    ];
-    let mut found = ways
-        .into_iter()
-        .map(|way| (0..jobs.len()).filter(|at| way(jobs[*at].0, jobs[*at].1)).collect());
-    found.find(|found: &Vec<_>| !found.is_empty()).unwrap_or_default()
+    let by = |way: &dyn Fn(&str, &str) -> bool| {
+        let found = Vec::from_iter((0..jobs.len()).filter(|at| way(jobs[*at].0, jobs[*at].1)));
+        Some(found).filter(|it| !it.is_empty())
+    };
+    let is_of_matrix = |name: &str| name.strip_prefix(said).is_some_and(|it| it.starts_with(" ("));
+    by(&|key, name| is_meant(said, key, name))
+        .or_else(|| by(&|key, _| key.eq_ignore_ascii_case(said)))
+        .or_else(|| by(&|key, name| is_of_matrix(name) && is_leg(key)))
+        .unwrap_or_default()
 }
 
 /// A job of a run, as far as it counts for a plan that leaves some out.
