@@ -37,17 +37,52 @@ pub fn keys_to_plan_again<'a>(
     // A key that was too long does not tell what its job needs, but for its outermost caller.
     let callers = BTreeSet::from_iter(tried_again.iter().map(|key| key.split('/').next()));
     again.extend(long.into_iter().filter(|key| callers.contains(&key.split('/').next())));
+    again.append(&mut behind(pipeline, tried_again.union(&again).copied().collect()));
+    again.extend(keys_of_locks(state, run));
+    again.into_iter().map(str::to_owned).collect()
+}
+
+/// The keys that need one of these, directly or not.
+fn behind<'a>(pipeline: &[(&'a str, Vec<&'a str>)], mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut needed_by: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, needs) in pipeline {
         needs.iter().for_each(|need| needed_by.entry(need).or_default().push(key));
     }
-    let mut open: Vec<&str> = tried_again.union(&again).copied().collect();
+    let mut found = BTreeSet::new();
     while let Some(key) = open.pop() {
-        let dependents = needed_by.get(key).into_iter().flatten();
-        open.extend(dependents.filter(|dependent| again.insert(dependent)));
+        let dependents = needed_by.get(key).into_iter().flatten().copied();
+        open.extend(dependents.filter(|dependent| found.insert(*dependent)));
     }
-    again.extend(keys_of_locks(state, run));
-    again.into_iter().map(str::to_owned).collect()
+    found
+}
+
+/// The jobs that have run and succeeded, and that are forgotten with these keys, which are in order. Those that deployed come first.
+pub(crate) fn repeated<'a>(state: &'a State, run: &Run, again: &[String]) -> Vec<&'a Job> {
+    let has_run = |job: &&Job| {
+        job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success)
+            && job.definition.spec.size > 0
+    };
+    let is_again = |job: &&Job| again.binary_search(&job.definition.key).is_ok();
+    let mut jobs = Vec::from_iter(state.jobs_of(run.id).filter(has_run).filter(is_again));
+    jobs.sort_by_key(|job| state.deploy(job.id).is_none());
+    jobs
+}
+
+/// Of those, one with an environment that nobody expects to run again: it needs nothing of what made the run fail. With that environment.
+pub(crate) fn unexpected_deploy<'a>(
+    pipeline: &[(&'a str, Vec<&'a str>)],
+    state: &'a State,
+    run: &Run,
+    repeated: &[&'a Job],
+) -> Option<(&'a Job, &'a str)> {
+    let is_allowed = |job: &Job| {
+        job.definition.continue_on_error
+            && job.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
+    };
+    let faults = state.jobs_of(run.id).filter(has_failed).filter(|job| !is_allowed(job));
+    let expected = behind(pipeline, faults.map(|job| &*job.definition.key).collect());
+    let mut others = repeated.iter().filter(|job| !expected.contains(&*job.definition.key));
+    others.find_map(|job| Some((*job, &*state.deploy(job.id)?.definition.environment)))
 }
 
 /// Those that can be planned anew without any job running a second time that has succeeded.

@@ -32,7 +32,7 @@ use crate::mirror::Mirror;
 use crate::prices::Prices;
 use crate::progress::Progress;
 use crate::replica::{ProposeError, Replica};
-use crate::retry::{keys_that_failed, keys_to_plan_again, of_unknown_attempt};
+use crate::retry::{self, keys_that_failed, keys_to_plan_again, of_unknown_attempt};
 use crate::run_watch::RunWatch;
 
 /// Runs on a page that asks for no number.
@@ -41,6 +41,8 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 const PAGE_SIZE_MAX: u32 = 1_000;
 /// Submissions that are read at once for a page of runs.
 const FACTS_AT_ONCE: usize = 32;
+/// Most jobs that the answer to a retry names.
+const REPEATED_NAMES_MAX: usize = 5;
 /// Longest reason for a cancel, bytes.
 const REASON_BYTES_MAX: usize = 1_000;
 
@@ -186,7 +188,7 @@ impl Pipelines for PipelinesService {
         request: Request<v1::RetryRunRequest>,
     ) -> Answer<v1::RetryRunResponse> {
         let caller = auth::caller(&request)?;
-        let v1::RetryRunRequest { run_id, request_id } = request.into_inner();
+        let v1::RetryRunRequest { run_id, request_id, redeploy } = request.into_inner();
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
@@ -229,6 +231,22 @@ impl Pipelines for PipelinesService {
                 "the call of `{key}` asks for `run_attempt`, and cannot be told which it had (its ids are too long, or the run is from before feature level 9): start a new run"
             )));
         }
+        // Of a run that goes on, `apply` knows whether it is this request's work.
+        let repeated = retry::repeated(&state, row, if row.has_ended() { &again } else { &[] });
+        if !redeploy
+            && let Some((job, to)) = retry::unexpected_deploy(&needs, &state, row, &repeated)
+        {
+            return Err(Status::failed_precondition(format!(
+                "a retry would repeat `{}`, which has succeeded in the environment `{to}`, and needs nothing that made the run fail; nothing was changed\n  \
+                 hint: `stead retry {run} --redeploy` does that",
+                job.definition.name
+            )));
+        }
+        let names = repeated.iter().take(REPEATED_NAMES_MAX).map(|it| it.definition.name.clone());
+        let answer = v1::RetryRunResponse {
+            repeated: u32::try_from(repeated.len()).unwrap_or(u32::MAX),
+            repeated_names: names.collect(),
+        };
         let revision = row.revision;
         let cluster = self.replica.cluster_id();
         kept_logs::keep_results(&self.documents, cluster, &state, run).await?;
@@ -241,7 +259,7 @@ impl Pipelines for PipelinesService {
             }
             retried => retried?,
         };
-        Ok(Response::new(v1::RetryRunResponse {}))
+        Ok(Response::new(answer))
     }
 
     async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Answer<Self::ReadLogStream> {

@@ -153,7 +153,7 @@ async fn a_retried_run_goes_on_from_what_failed_and_plans_what_depends_on_it() {
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", NEEDS).await;
-    let retry = v1::RetryRunRequest { run_id: run, request_id: "q1".into() };
+    let retry = v1::RetryRunRequest { run_id: run, request_id: "q1".into(), redeploy: false };
     let early = farm.pipelines().retry_run(retry.clone()).await.unwrap_err();
     assert_eq!(early.code(), Code::FailedPrecondition);
     agent.work(&farm, &[]).await;

@@ -341,6 +341,9 @@ pub struct Retry {
     /// run-7, or 7. Of `stead run` only the last one, which need not be named: it goes on here with the same options, but for
     /// those of actions
     pub run: Option<String>,
+    /// Also where that repeats a job with an environment which needs nothing that made the run fail
+    #[arg(long)]
+    pub redeploy: bool,
     /// One JSON object
     #[arg(long)]
     pub json: bool,

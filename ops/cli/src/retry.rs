@@ -35,13 +35,13 @@ pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
             // Names the run that is not there, where it is not.
             reach.run(id).await?;
             if state.is_none() {
-                retry(&reach.coordinators, id).await?;
+                retry(&reach.coordinators, id, args.redeploy).await?;
             }
             Ok(id)
         })
         .await?;
     if let Some(state) = state {
-        return again(&state, id, (&args.actions, args.json), &arguments).await;
+        return again(&state, id, &args, &arguments).await;
     }
     match args.json {
         true => out::line(going(id, &arguments, &["watch", "cancel"]))?,

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
 pub(crate) async fn again(
     data_dir: &Path,
     id: RunId,
-    (actions, json): (&args::Actions, bool),
+    args: &args::Retry,
     arguments: &str,
 ) -> Result<Ended, Failure> {
     let started = Instant::now();
@@ -87,13 +87,14 @@ pub(crate) async fn again(
         )));
     };
     let mut signals = Signals::catch()?.with_hangup()?;
-    let agent = agent(&host, actions, false)?;
+    let agent = agent(&host, &args.actions, false)?;
     let Some(mut farm) = start(data_dir, &host, agent, &mut signals).await? else {
         return Ok(Ended::Interrupted);
     };
     let outcome = async {
-        retry(&Coordinators::here(farm.channel()), id).await?;
+        retry(&Coordinators::here(farm.channel()), id, args.redeploy).await?;
         farm.open();
+        let json = args.json;
         let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
         screen
             .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
@@ -115,15 +116,30 @@ pub(crate) async fn again(
     stop(farm, outcome).await
 }
 
-/// Asks a farm to let a run go on that has ended.
+/// Asks a farm to let a run go on that has ended, and tells what it repeats though that has succeeded.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it goes on, nothing of it failed, or the farm does not answer.
-pub(crate) async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), Failure> {
-    let request = v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid() };
+/// [`Failure`] where it goes on, nothing of it failed, it takes `redeploy`, or the farm does not answer.
+pub(crate) async fn retry(
+    coordinators: &Coordinators,
+    id: RunId,
+    redeploy: bool,
+) -> Result<(), Failure> {
+    let request =
+        v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid(), redeploy };
     let retried = coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::retry_run);
-    retried.await.map(drop).map_err(|status| refusal("retry the run", status))
+    let answer = retried.await.map_err(|status| refusal("retry the run", status))?;
+    if !answer.repeated_names.is_empty() {
+        let names = answer.repeated_names.join("`, `");
+        let more = match (answer.repeated as usize).saturating_sub(answer.repeated_names.len()) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let names = clean(&names);
+        crate::out::tell(format!("note: had succeeded, and may run again: `{names}`{more}\n"));
+    }
+    Ok(())
 }
 
 /// Waits for a verb that reads the state, but not for another run, which listens there. None after a signal meanwhile.

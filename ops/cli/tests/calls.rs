@@ -286,3 +286,33 @@ fn calls_of_one_group_follow_each_other_whole_and_what_tidies_up_outlives_their_
     assert_eq!(did(), "1a ok 1b ok 1tidy ok 2a 2tidy ok 3a ok 3b ok 3tidy ok ");
     say(&["watch", "2"]).said("run-2: cancelled");
 }
+
+#[test]
+fn a_retry_names_what_it_repeats_and_deploys_again_unasked_only_behind_what_made_the_run_fail() {
+    let run = |audit: &str, deploy: &str| {
+        let place = Place::empty();
+        let (on, once) = ("runs-on: ubuntu-latest", "steps: [run: test $GITHUB_RUN_ATTEMPT = 2]");
+        let jobs = [
+            format!("audit: {{{audit}{on}, {once}}}"),
+            format!("notes: {{needs: audit, if: always(), {on}, steps: [run: echo]}}"),
+            format!(
+                "deploy: {{{deploy}needs: notes, environment: prod, {on}, steps: [run: echo]}}"
+            ),
+            format!("smoke: {{needs: deploy, {on}, {once}}}"),
+        ];
+        place.write("ci.yml", format!("on: push\njobs:\n  {}\n", jobs.join("\n  ")));
+        place.run(&["run", "ci.yml", "--data-dir", "data", "--environment", "prod"]).ended(1);
+        place
+    };
+    let named = "had succeeded, and may run again: `deploy`, `notes`";
+
+    let place = run("continue-on-error: true, ", "");
+    let refused = retry(&place).ended(2).said("would repeat `deploy`").said("`prod`");
+    assert!(did(&refused).is_empty());
+    refused.said("`stead retry run-1 --redeploy --data-dir data`");
+    let said = place.run(&["retry", "run-1", "--redeploy", "--data-dir", "data"]).ended(0);
+    assert_eq!(did(&said.said(named)), ["audit", "notes", "deploy", "smoke"]);
+
+    let said = retry(&run("", "if: always(), ")).ended(0);
+    assert_eq!(did(&said.said(named)), ["audit", "notes", "deploy", "smoke"]);
+}

@@ -97,7 +97,8 @@ impl Visitor<'_> {
     /// A second click is the same request.
     pub(super) async fn retry(&self, run_id: u64, form: &Fields) -> Result<Response, Status> {
         let request_id = format!("retry-{run_id}-{}", form.number::<u32>("retries"));
-        self.pipelines().retry_run(self.ask(v1::RetryRunRequest { run_id, request_id })).await?;
+        let request = v1::RetryRunRequest { run_id, request_id, redeploy: false };
+        self.pipelines().retry_run(self.ask(request)).await?;
         see_other(&format!("/runs/{run_id}"))
     }
 }
