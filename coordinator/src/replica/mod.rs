@@ -89,6 +89,9 @@ pub struct Options {
     pub feature_level: u32,
     /// Others may join it, or have: they are asked at each start what it had.
     pub recalls: bool,
+    /// Else a snapshot stands in for the first checkpoint of a start, and there are no others. Not with `recalls`:
+    /// what is known of the others is written with checkpoints.
+    pub keeps_image: bool,
 }
 
 impl Options {
@@ -103,15 +106,24 @@ impl Options {
             join: None,
             feature_level: FEATURE_LEVEL,
             recalls: true,
+            keeps_image: true,
         }
     }
 
     /// For one that lives in another program and starts often. Each start reads the log back to the
-    /// older snapshot, and applies it from the image on: both are kept short.
+    /// older snapshot, and applies it from the newer one on: both are kept short. To open sled would take longer than that.
     pub fn embedded(dir: PathBuf) -> Self {
-        let cadence =
-            Cadence { checkpoint_entries: 150, checkpoint_ms: 30_000, snapshot_bytes: 256 << 10 };
-        Self { segment_bytes: 4 << 20, cadence, recalls: false, ..Self::server(dir) }
+        Self {
+            segment_bytes: 4 << 20,
+            cadence: Cadence {
+                checkpoint_entries: 100,
+                checkpoint_ms: 30_000,
+                snapshot_bytes: 256 << 10,
+            },
+            recalls: false,
+            keeps_image: false,
+            ..Self::server(dir)
+        }
     }
 }
 
@@ -212,6 +224,11 @@ impl Replica {
     pub fn start(options: Options) -> Result<Started, StartError> {
         let lock = DirLock::take(&options.dir)?;
         let image = options.dir.join("image");
+        if !options.keeps_image {
+            // That of an earlier version. It would be opened at each start, and grow ever older.
+            steading_base::if_there(std::fs::remove_dir_all(&image))
+                .map_err(open::io_error(&image))?;
+        }
         let store = SledStore::open(image.clone())
             .map_err(|source| StartError::Image { path: image, source })?;
         let place = open::Place {
@@ -227,6 +244,7 @@ impl Replica {
         let opened = open::open(&place, Box::new(store), random)?;
         let open::Opened { mut node, keeper, identity } = opened;
         node.set_known_level(options.feature_level)?;
+        node.set_keeps_image(options.keeps_image);
         let names = Names { joined: identity.names(), snapshots: keeper.snapshots.clone() };
 
         let (input, inputs) = sync_channel(QUEUE_MAX);

@@ -43,6 +43,28 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test]
+async fn one_that_starts_often_has_a_snapshot_of_each_start_in_place_of_an_image() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut made = std::collections::BTreeSet::new();
+    for life in 0..4 {
+        let mut options = Options::embedded(dir.path().to_owned());
+        (options.segment_bytes, options.cadence.checkpoint_entries) = (4 << 10, 5);
+        // An earlier version has left one.
+        options.keeps_image |= life == 0;
+        let Started { replica, thread, .. } = Replica::start(options).unwrap();
+        replica.read_barrier().await.unwrap();
+        assert_eq!(replica.view().agents().count(), 30 * life);
+        for number in 0..30 {
+            register(&replica, &format!("agent-{life}-{number}")).await;
+        }
+        stop(&replica, thread).await;
+        let kept = std::fs::read_dir(dir.path().join("snapshots")).unwrap();
+        made.extend(kept.map(|it| it.unwrap().file_name()));
+        assert_eq!((dir.path().join("image").exists(), made.len()), (life == 0, life));
+    }
+}
+
+#[tokio::test]
 async fn an_answer_comes_after_the_view_that_holds_it() {
     let dir = tempfile::tempdir().unwrap();
     let (replica, thread, mut notices) = start(dir.path());
@@ -226,6 +248,7 @@ fn agent_named(name: &str) -> Proposal {
 
 fn options(dir: &Path) -> Options {
     let mut options = Options::embedded(dir.to_owned());
+    options.keeps_image = true;
     options.segment_bytes = 4 << 10;
     options.cadence.checkpoint_entries = 50;
     options.cadence.snapshot_bytes = 8 << 10;

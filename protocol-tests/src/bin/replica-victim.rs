@@ -22,6 +22,8 @@ fn main() -> anyhow::Result<()> {
 
 async fn serve(dir: PathBuf, life: u64) -> anyhow::Result<()> {
     let mut options = Options::embedded(dir);
+    // Mostly as a server, and twice in a row as `stead run`.
+    options.keeps_image = life % 8 < 6;
     // Small, so that segments, checkpoints and snapshots happen in every life.
     options.segment_bytes = 16 << 10;
     options.cadence.checkpoint_entries = 20;

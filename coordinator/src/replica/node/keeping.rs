@@ -23,12 +23,13 @@ pub struct Cadence {
 #[derive(Debug)]
 pub(super) struct Keeping {
     cadence: Cadence,
+    keeps_image: bool,
     /// A job is under way.
     busy: bool,
     /// Entries applied since the image was written, and when the first of them was.
     pub(super) entries: u64,
     since_ms: Option<u64>,
-    /// The image must be written as a whole.
+    /// The image must be written as a whole. Without one: no snapshot has stood in for it yet.
     whole: bool,
     /// The state was replaced while a job was under way, which is of no use then.
     replaced: bool,
@@ -48,6 +49,11 @@ pub(super) struct Keeping {
 const FAILED_MS: u64 = 5_000;
 
 impl Node {
+    /// See [`crate::replica::Options::keeps_image`].
+    pub(crate) const fn set_keeps_image(&mut self, keeps_image: bool) {
+        self.keeping.keeps_image = keeps_image;
+    }
+
     /// Whether the log wants to be sealed once there is nothing else to do.
     pub(crate) fn wants_seal(&self) -> bool {
         self.raw.store().wants_seal()
@@ -91,12 +97,16 @@ impl Node {
             (keeping.entries, keeping.since_ms) = (0, None);
             // Taken in any case, so that they do not pile up.
             let changes = self.state.take_writes();
-            let writes = if keeping.whole {
-                Writes::All(Box::new(self.state.clone()))
-            } else {
-                Writes::Changes(changes)
-            };
-            Job::Checkpoint { meta, writes, remembered: self.memory.remembered() }
+            let (state, remembered) = (|| Box::new(self.state.clone()), self.memory.remembered());
+            match (keeping.keeps_image, keeping.whole) {
+                (true, true) => Job::Checkpoint { meta, writes: Writes::All(state()), remembered },
+                (true, false) => {
+                    Job::Checkpoint { meta, writes: Writes::Changes(changes), remembered }
+                }
+                (false, true) if may_try => Job::Snapshot { header: meta, state: state() },
+                // All of the state each time would cost a long run more than it saves the next start.
+                (false, _) => return None,
+            }
         } else {
             return None;
         };
@@ -132,6 +142,7 @@ impl Node {
                 if let Some(header) = made {
                     log.compact(header.at, (&header.membership).into(), alone);
                     self.keeping.snapshot_at_bytes = cadence;
+                    self.keeping.whole &= self.keeping.keeps_image;
                 } else {
                     self.keeping.snapshot_at_bytes = log.bytes() + cadence;
                     self.keeping.failed = true;
@@ -149,6 +160,7 @@ impl Keeping {
     pub(super) const fn new(cadence: Cadence, image_is_current: bool) -> Self {
         Self {
             cadence,
+            keeps_image: true,
             busy: false,
             entries: 0,
             since_ms: None,
