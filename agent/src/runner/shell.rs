@@ -160,7 +160,7 @@ mod tests {
             assert_eq!(file != "x", is_told, "{name}");
         }
         let file = crate::process::script_file(&Shell::unnamed(true).template, "#!/bin/sh\nx");
-        assert_eq!(file, "#!/bin/sh\ntrap '' PIPE; x");
+        assert_eq!(file, "#!/bin/sh\ntrap '' PIPE; trap 'exit 130' INT; x");
     }
 
     #[test]
