@@ -170,3 +170,20 @@ jobs:
         assert_eq!(std::fs::read_to_string(own).unwrap(), "mine");
     }
 }
+
+#[test]
+fn what_an_earlier_attempt_has_merged_gives_way_to_what_is_new() {
+    let place = Place::empty();
+    let steps = [
+        "run: echo $GITHUB_RUN_ATTEMPT >f",
+        "{uses: actions/upload-artifact@v4, with: {name: coverage, path: f}}",
+        "uses: actions/upload-artifact/merge@v4",
+        "run: test $GITHUB_RUN_ATTEMPT = 2",
+    ];
+    let job = format!("{{runs-on: host, steps: [{}]}}", steps.join(", "));
+    place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
+    place.run(&["run", "p.yml", "--artifacts", "out"]).ended(1);
+    place.run(&["retry"]).ended(0);
+    let merged = std::fs::read_to_string(place.path().join("out/merged-artifacts/f"));
+    assert_eq!(merged.unwrap(), "2\n");
+}

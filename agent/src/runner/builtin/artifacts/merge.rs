@@ -15,7 +15,9 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     let apart = switch(with, "separate-directories", false)?;
     let hidden = switch(with, "include-hidden-files", false)?;
     let removes = switch(with, "delete-merged", false)?;
-    let found = matching(state, text, list(state, host).await?).await?;
+    let mut found = matching(state, text, list(state, host).await?).await?;
+    // What an earlier attempt has merged is older than the others.
+    found.sort_by_key(|artifact| artifact.name != name);
     if found.is_empty() {
         return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
     }
