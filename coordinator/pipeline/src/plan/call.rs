@@ -91,13 +91,14 @@ pub(super) fn plan_call<'a>(
         complete &= planned.complete;
         let result = planned.results.conclusion().map(|conclusion| {
             let is_in_part = planned.results.is_in_part();
+            let is_withheld = conclusion == Conclusion::Cancelled && planned.results.is_withheld();
             match callee.outputs(&planned.results) {
-                Ok(outputs) => JobResult { conclusion, outputs, is_in_part },
+                Ok(outputs) => JobResult { conclusion, outputs, is_in_part, is_withheld },
                 Err(_) if is_in_part || !needed || conclusion == Conclusion::Failure => {
-                    JobResult { is_in_part, ..JobResult::bare(conclusion) }
+                    JobResult { is_in_part, is_withheld, ..JobResult::bare(conclusion) }
                 }
                 Err(_) if conclusion == Conclusion::Cancelled || callee.halt() != Halt::No => {
-                    JobResult::bare(Conclusion::Cancelled)
+                    JobResult { is_withheld, ..JobResult::bare(Conclusion::Cancelled) }
                 }
                 Err(why) => {
                     lacks.get_or_insert(why);
@@ -106,7 +107,10 @@ pub(super) fn plan_call<'a>(
             }
         });
         running += u32::from(result.is_none());
-        let fails = result.as_ref().is_some_and(|one| one.conclusion == Conclusion::Failure);
+        // Where legs take turns, production does not follow a staging that was withheld.
+        let fails = result.as_ref().is_some_and(|one| {
+            one.conclusion == Conclusion::Failure || one.is_withheld && spread.max_parallel > 0
+        });
         failures += usize::from(fails && !has_failed);
         legs.push(result);
     }

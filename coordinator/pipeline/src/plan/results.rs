@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::Conclusion;
+use steading_model::{Conclusion, FailureClass};
 
 use super::{PlannedJob, Verdict};
 use crate::expression::{Nothing, Object, Status, Value, World};
@@ -20,12 +20,15 @@ pub(super) struct JobResult {
     pub(super) outputs: BTreeMap<String, String>,
     /// A leg of it was left out, or a job that it calls.
     pub(super) is_in_part: bool,
+    /// It is cancelled, and so is a leg of it with an environment, or such a job that it calls, and not for its time. To what comes
+    /// behind it that is a cancel of the run: else `!cancelled() && !failure()` would go on without the approval.
+    pub(super) is_withheld: bool,
 }
 
 impl JobResult {
     /// Without outputs.
     pub(super) const fn bare(conclusion: Conclusion) -> Self {
-        Self { conclusion, outputs: BTreeMap::new(), is_in_part: false }
+        Self { conclusion, outputs: BTreeMap::new(), is_in_part: false, is_withheld: false }
     }
 
     /// Of legs none of which runs.
@@ -61,6 +64,8 @@ pub(super) struct Results<'a> {
 struct Upstream<'a> {
     /// One of them failed.
     failed: bool,
+    /// One of them [is withheld](JobResult::is_withheld).
+    withheld: bool,
     /// One of them did not succeed, and was not left out.
     imperfect: bool,
     /// The nearest that was.
@@ -71,6 +76,7 @@ impl Upstream<'_> {
     fn and(self, other: Self) -> Self {
         Self {
             failed: self.failed || other.failed,
+            withheld: self.withheld || other.withheld,
             imperfect: self.imperfect || other.imperfect,
             left_out: self.left_out.or(other.left_out),
         }
@@ -90,7 +96,7 @@ impl<'a> Results<'a> {
         let jobs = pipeline.jobs.iter().map(|job| (job.key.as_str(), job)).collect();
         let ended = pipeline.jobs.iter().filter_map(|job| {
             let key = job.key.as_str();
-            Some((key, summarise(legs_of(key)?)))
+            Some((key, summarise(job, legs_of(key)?)))
         });
         Self { jobs, ended: ended.collect(), upstream: RefCell::default() }
     }
@@ -110,6 +116,11 @@ impl<'a> Results<'a> {
     /// Whether anything of the pipeline was left out.
     pub(super) fn is_in_part(&self) -> bool {
         self.ended.values().any(|it| it.is_in_part)
+    }
+
+    /// Whether anything of the pipeline [is withheld](JobResult::is_withheld).
+    pub(super) fn is_withheld(&self) -> bool {
+        self.ended.values().any(|it| it.is_withheld)
     }
 
     /// One that the job needs, directly or not, and that was left out.
@@ -146,6 +157,7 @@ impl<'a> Results<'a> {
             if open.len() == before {
                 let own = Upstream {
                     failed: result.conclusion == Conclusion::Failure,
+                    withheld: result.is_withheld,
                     imperfect: result.seen(true) != Conclusion::Success,
                     left_out: result.is_left_out().then_some(key),
                 };
@@ -212,17 +224,24 @@ pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
         conclusion,
         outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
         is_in_part,
+        is_withheld: conclusion == Conclusion::Cancelled && legs.iter().any(|leg| leg.is_withheld),
     }
 }
 
 /// One result of several legs, in the order in which they ended. Of an output that several wrote,
 /// the last one's wins that wrote anything.
-fn summarise((legs, is_in_part): (&Vec<EndedJob>, bool)) -> JobResult {
+fn summarise(job: &Job, (legs, is_in_part): (&Vec<EndedJob>, bool)) -> JobResult {
     let conclusion = of_legs(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
+    let was_cancelled = |leg: &EndedJob| {
+        leg.conclusion == Conclusion::Cancelled && leg.class != Some(FailureClass::Timeout)
+    };
     JobResult {
         conclusion,
         outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
         is_in_part,
+        is_withheld: job.environment.is_some()
+            && conclusion == Conclusion::Cancelled
+            && legs.iter().any(was_cancelled),
     }
 }
 
@@ -333,7 +352,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
 
 impl World for Ancestors<'_, '_> {
     fn status(&self) -> Status {
-        if self.cancelled {
+        if self.cancelled || self.results.upstream(self.job).withheld {
             Status::Cancelled
         } else if self.failure(&[]) {
             Status::Failure

@@ -11,6 +11,7 @@ use crate::{StoredSpec, parse_with};
 
 mod bounds;
 mod calls;
+mod deploys;
 mod matrices;
 
 #[test]
