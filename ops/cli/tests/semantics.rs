@@ -367,13 +367,18 @@ fn a_script_does_not_go_on_behind_a_command_that_caught_its_cancel() {
     let place = Place::empty();
     place.write("test.sh", "trap 'exit 0' INT; echo begun; while :; do sleep 0.1; done");
     let steps = "[uses: actions/checkout@v4, {run: 'sh test.sh; echo published $?', shell: SHELL}]";
-    let job =
-        |shell| format!("{shell}: {{runs-on: host, steps: {}}}", steps.replace("SHELL", shell));
-    place.write("p.yml", format!("on: push\njobs: {{{}, {}}}", job("bash"), job("sh")));
+    let job = |name, shell| {
+        format!("{name}: {{runs-on: host, steps: {}}}", steps.replace("SHELL", shell))
+    };
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{{}, {}}}", job("bash", "bash"), job("dash", "sh")),
+    );
     let mut command = place.stead(&["run", "p.yml", "--verbose", "--slots", "2"]);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-    let said = wait_for(child, &["| begun", "| begun"], || kill(pid, Signal::SIGINT).unwrap());
+    let said =
+        wait_for(child, &["bash | begun", "dash | begun"], || kill(pid, Signal::SIGINT).unwrap());
     assert!(!said.ended(130).out.contains("published 0"));
 }
 
