@@ -86,7 +86,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
     }
     let mut spec = stored.spec().map_err(unreadable)?;
     if spec.hired.is_none() {
-        name_run(&mut spec, offer.run_id, offer.run_attempt);
+        name_run(&mut spec, offer.run_id, offer.run_attempt, &offer.retried_by);
     }
     let secrets = offer.secrets.into_iter().collect();
     Ok(Job {
@@ -108,7 +108,7 @@ async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, St
 }
 
 /// Which run it is, which the spec does not say: equal jobs of two runs have the same one.
-fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32) {
+fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32, retried_by: &str) {
     if let Some(github) = spec.contexts.get_mut("github").and_then(|github| github.as_object_mut())
     {
         for name in ["run_id", "run_number"] {
@@ -116,5 +116,8 @@ fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32) {
         }
         // None from an older coordinator.
         github.insert("run_attempt".to_owned(), run_attempt.max(1).to_string().into());
+        if !retried_by.is_empty() {
+            github.insert("triggering_actor".to_owned(), retried_by.into());
+        }
     }
 }

@@ -4,10 +4,10 @@ use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{FailureClass, JobId};
 
 use crate::effect::Rejection;
-use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
+use crate::level::{LEVEL_ELEVENTH, LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{ARTIFACTS_PER_RUN_MAX, at_most};
 use crate::proposal::Lease;
-use crate::rows::Artifact;
+use crate::rows::{Artifact, Job};
 use crate::state::{State, Tree, Turn};
 
 impl State {
@@ -25,8 +25,13 @@ impl State {
         let key = (run, name);
         let owned = self.is_at(LEVEL_SECOND);
         if let Some(there) = self.artifacts.get(&key) {
-            // Whose job was planned anew belongs to nobody.
-            let owner = self.job(there.job).filter(|_| owned && !overwrite);
+            // Whose job was planned anew belongs to nobody, nor what one left before a retry of the run brought it back.
+            let retried = self.run(run).and_then(|it| it.retried);
+            let is_left = |owner: &Job| {
+                self.is_at(LEVEL_ELEVENTH)
+                    && retried.is_some_and(|it| there.at < it.min(owner.queued))
+            };
+            let owner = self.job(there.job).filter(|it| owned && !overwrite && !is_left(it));
             if let Some(owner) = owner.filter(|_| !may_replace(there, lease, tree)) {
                 let job = owner.definition.name.clone();
                 return Err(Rejection::ArtifactTaken { name: key.1, job });

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use steading_model::{JobId, RunId, Trust};
 
 use crate::deploys::RequestStage;
+use crate::level::LEVEL_ELEVENTH;
 use crate::limits::GROUP_PENDING_MAX;
 use crate::proposal::Concurrency;
 use crate::rows::{Group, GroupKey, Member, Run};
@@ -122,8 +123,10 @@ impl State {
         {
             let row = group.get_or_insert_with(|| Group { holder: member, pending: Vec::new() });
             let is_free = row.holder == member;
-            let is_older = |it: &&Member| matches!(it, Member::Run { run } if *run < id);
-            let place = row.pending.iter().take_while(is_older).count();
+            let is_ahead = |it: &&Member| {
+                matches!(it, Member::Run { run } if *run < id) || self.goes_first(**it)
+            };
+            let place = row.pending.iter().take_while(is_ahead).count();
             row.pending.splice(place..place, (!is_free).then_some(member));
             self.groups.set(&key, group.map(Arc::new));
             if is_free {
@@ -158,14 +161,23 @@ impl State {
         {
             return;
         }
-        let replaced: Vec<Member> =
-            row.pending.extract_if(.., |it| !queue_all && !self.keeps_its_place(*it)).collect();
+        // On GitHub one that has begun would have the group, and only be cancelled with it.
+        let has_begun = |it| {
+            !cancel
+                && self.is_at(LEVEL_ELEVENTH)
+                && matches!(it, Member::Run { run } if self.has_paused(run))
+        };
+        let stays = |it| queue_all || self.keeps_its_place(it) || has_begun(it);
+        let replaced: Vec<Member> = row.pending.extract_if(.., |it| !stays(*it)).collect();
         if row.pending.len() >= GROUP_PENDING_MAX {
             let why = format!("{GROUP_PENDING_MAX} others wait for concurrency group `{}`", key.1);
             self.cancel_member(turn, member, &why);
             return;
         }
-        row.pending.push(member);
+        let goes_first = self.goes_first(member);
+        let ahead =
+            row.pending.iter().take_while(|it| !goes_first || self.goes_first(**it)).count();
+        row.pending.insert(ahead, member);
         let holder = row.holder;
         self.groups.put(&key, row);
         self.ask_for_way(turn, member);
@@ -184,6 +196,11 @@ impl State {
         let is_cancelled = |run| self.run(run).is_some_and(|it| it.cancel.is_some());
         let cleans_up = matches!(member, Member::Run { run } if is_cancelled(run));
         cleans_up && self.is_waiting(member) || self.goes_back(member)
+    }
+
+    /// A rollback stands in line behind other rollbacks alone.
+    fn goes_first(&self, member: Member) -> bool {
+        self.is_at(LEVEL_ELEVENTH) && self.goes_back(member)
     }
 
     /// Whether it is a rollback.

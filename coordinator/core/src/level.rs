@@ -43,10 +43,14 @@ pub(crate) const LEVEL_NINTH: u32 = 9;
 /// From here on a submission may ask for a part of its pipeline, of which an earlier leader would plan all. Nothing changes in `apply`.
 pub const LEVEL_TENTH: u32 = 10;
 
+/// From here on a retry notes who asked for it, may have another concurrency group, and frees the names of the artifacts of what it repeats.
+/// Deploys keep the order of their legs, promotions and groups, a rollback passes what has not begun, and one that is stuck knows what it leaves.
+pub const LEVEL_ELEVENTH: u32 = 11;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_TENTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_ELEVENTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten
@@ -54,6 +58,7 @@ impl Proposal {
     pub const fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
+            Self::RetryRun { concurrency: Some(_), .. } => LEVEL_ELEVENTH,
             Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,
             Self::SetAccount { .. }
@@ -102,7 +107,7 @@ impl Proposal {
             | Self::ResolveClaim { .. }
             | Self::RecordArtifact { .. }
             | Self::RetireRuns { .. }
-            | Self::RetryRun { .. }
+            | Self::RetryRun { concurrency: None, .. }
             | Self::GiveUp { .. }
             | Self::RecordStale { .. }
             | Self::SetFeatureLevel { .. }

@@ -89,7 +89,8 @@ pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
 pub use index::Load;
 pub use level::{
-    FEATURE_LEVEL, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD,
+    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH,
+    LEVEL_TENTH, LEVEL_THIRD,
 };
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use promotion::{Unmet, alias_of, matches, topic_of};

@@ -86,7 +86,14 @@ pub enum Proposal {
     RetireRuns { runs: Vec<RunId> },
     /// Lets a run that has ended go on from what failed or was cancelled. `again`: keys
     /// that depended on these, which are planned anew. `revision` must be the run's.
-    RetryRun { run: RunId, request: Request, revision: u32, again: Vec<String> },
+    /// `concurrency`: the run's group from now on, or its lack, where that is another than it was.
+    RetryRun {
+        run: RunId,
+        request: Request,
+        revision: u32,
+        again: Vec<String>,
+        concurrency: Option<Option<Concurrency>>,
+    },
     /// Ends queued jobs that no agent that is known could ever run. Others named here are
     /// passed over. See `State::unplaceable`.
     GiveUp { jobs: Vec<JobId> },
@@ -236,7 +243,7 @@ variants! { Proposal {
     12 = ResolveClaim { scope, action, lease, resolution },
     13 = RecordArtifact { lease, name, root, files, bytes, overwrite },
     14 = RetireRuns { runs },
-    40 = RetryRun { run, request, revision, again },
+    40 = RetryRun { run, request, revision, again, concurrency },
     41 = GiveUp { jobs },
     42 = RecordStale { lease, outcome },
     20 = SetFeatureLevel { level },

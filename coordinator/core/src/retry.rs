@@ -14,10 +14,11 @@ use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestam
 
 use crate::effect::Rejection;
 use crate::identity::subject;
-use crate::level::{LEVEL_NINTH, LEVEL_SECOND, LEVEL_SIXTH};
+use crate::level::{LEVEL_ELEVENTH, LEVEL_NINTH, LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::at_most;
-use crate::proposal::Request;
+use crate::proposal::{Concurrency, NewRun, Request};
 use crate::rows::{Job, JobCounts, JobStatus, Matrix};
+use crate::run::check_size;
 use crate::state::{State, Turn};
 
 impl State {
@@ -28,6 +29,7 @@ impl State {
         request: &Request,
         revision: u32,
         again: &[String],
+        concurrency: Option<Option<Concurrency>>,
     ) -> Result<(), Rejection> {
         if self.repeated(turn.now, request)?.is_some() {
             return Ok(());
@@ -78,7 +80,16 @@ impl State {
             return Err(Rejection::VouchLost);
         }
         self.check_room_in_queue(project, run.definition.trust())?;
+        let mut definition = Arc::clone(&run.definition);
+        if let Some(concurrency) = concurrency {
+            definition = Arc::new(NewRun { concurrency, ..NewRun::clone(&definition) });
+            check_size(&definition)?;
+        }
+        let retried_by =
+            Some(request.principal.clone()).filter(|it| it != by && self.is_at(LEVEL_ELEVENTH));
         self.remember(turn.now, request, id)?;
+        // It has ended, and so is in no group.
+        self.edit_run(turn, id, |run| (run.definition, run.retried_by) = (definition, retried_by));
         self.reopen(turn, id);
         self.report_again(turn, id);
         self.forget_jobs(turn, id, &forgotten);

@@ -55,12 +55,14 @@ pub struct Run {
     pub retried: Option<Timestamp>,
     /// It was open when the farm was restored, and was not retried since: the old farm may have done all of it, and more.
     pub doubted: bool,
+    /// Who had it go on last, if that was another than its submitter; not noted before the eleventh feature level.
+    pub retried_by: Option<Principal>,
 }
 
 record! { Run {
     id, definition, sealed, complete, revision, needed_planned, needed_ended, cancel, counts,
     steps, artifacts, conclusion, created, finished, version, stalled, waits, replan,
-    retries, retried, doubted,
+    retries, retried, doubted, retried_by,
 } }
 
 impl Run {

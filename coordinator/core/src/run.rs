@@ -47,9 +47,7 @@ impl State {
     }
 
     fn check_run_of_any_project(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
-        // As the version before counts it, which has no byte for the lack of a tenancy.
-        let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
-        at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)?;
+        check_size(run)?;
         self.check_room_for_run(&run.request.principal)?;
         self.check_tenancy(turn, run)
     }
@@ -87,6 +85,7 @@ impl State {
             retries: 0,
             retried: None,
             doubted: false,
+            retried_by: None,
         };
         self.set_run(turn, id, Some(row));
         self.add_jobs(turn, id, jobs)?;
@@ -418,4 +417,10 @@ impl State {
 /// Whether the job has failed before it began.
 fn fails(job: &NewJob) -> bool {
     job.decided.as_ref().is_some_and(|outcome| outcome.conclusion == Conclusion::Failure)
+}
+
+pub(crate) fn check_size(run: &NewRun) -> Result<(), Rejection> {
+    // As the version before counts it, which has no byte for the lack of a tenancy.
+    let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
+    at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)
 }

@@ -310,8 +310,8 @@ impl State {
                 self.record_artifact(turn, lease, name, tree, overwrite)
             }
             Proposal::RetireRuns { runs } => self.retire_runs(turn, &runs),
-            Proposal::RetryRun { run, request, revision, again } => {
-                self.retry_run(turn, run, &request, revision, &again)
+            Proposal::RetryRun { run, request, revision, again, concurrency } => {
+                self.retry_run(turn, run, &request, revision, &again, concurrency)
             }
             Proposal::GiveUp { jobs } => self.give_up(turn, &jobs),
             Proposal::RecordStale { lease, outcome } => self.record_stale(turn, lease, &outcome),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use steading_core::{Job, Proposal, Rejection, Request as Identified, Run, State};
+use steading_core::{Job, LEVEL_ELEVENTH, Proposal, Rejection, Request as Identified, Run, State};
 use steading_model::{Digest, DigestFunction, JobId, Right, RunId, Space, Work};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_server::Pipelines;
@@ -23,7 +23,7 @@ use crate::disk::Disk;
 use crate::events::event_of;
 use crate::forward::HOP;
 use crate::intake::documents::{Documents, Facts, Parsed};
-use crate::intake::trust;
+use crate::intake::{planner, trust};
 use crate::kept_logs;
 use crate::leadership::{LEADER_WAIT, Leadership};
 use crate::lines::Lines;
@@ -247,10 +247,22 @@ impl Pipelines for PipelinesService {
             repeated: u32::try_from(repeated.len()).unwrap_or(u32::MAX),
             repeated_names: names.collect(),
         };
+        let first = &row.definition.request;
+        let by = Some(&request.principal).filter(|it| **it != first.principal);
+        let next = (row.retries + 2, by.map(|it| it.as_str()));
+        let concurrency = (state.feature_level() >= LEVEL_ELEVENTH)
+            .then(|| planner::run_concurrency(&parsed, &first.id, next))
+            .transpose()
+            .map_err(Status::failed_precondition)?
+            .filter(|it| *it != row.definition.concurrency);
         let revision = row.revision;
         let cluster = self.replica.cluster_id();
         kept_logs::keep_results(&self.documents, cluster, &state, run).await?;
-        match self.replica.propose(Proposal::RetryRun { run, request, revision, again }).await {
+        match self
+            .replica
+            .propose(Proposal::RetryRun { run, request, revision, again, concurrency })
+            .await
+        {
             Err(ProposeError::Rejected(Rejection::RunGoesOn)) => {
                 let why = format!(
                     "the run still goes on: wait for its end, or cancel it first; `stead explain {run}` says what it waits for"

@@ -120,8 +120,8 @@ fn prepare(
     let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
     let held = [sources.hold(documents.front(), &source)?, repository.flatten()];
     let planned = planner::first_plan(documents, &parsed, has_environments)?;
-    let concurrency =
-        planner::run_concurrency(&parsed, request_id.as_str()).map_err(Status::invalid_argument)?;
+    let concurrency = planner::run_concurrency(&parsed, &request_id, (1, None))
+        .map_err(Status::invalid_argument)?;
     let document = parsed.submission.to_bytes();
     let blobs = sealed.as_deref().into_iter().chain([document.as_slice()]);
     let digests = documents.put_many(blobs)?;

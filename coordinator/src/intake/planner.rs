@@ -17,7 +17,7 @@ use steading_core::{
     Concurrency, Job, LEVEL_SIXTH, NewJob, Outcome, Proposal, Rejection, Run, State,
 };
 use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
-use steading_model::{Conclusion, FailureClass, JobId, RunId};
+use steading_model::{Conclusion, FailureClass, JobId, RequestId, RunId};
 use steading_pipeline::job::EndedJob;
 use steading_pipeline::{Fate, RunName, Site, Verdict};
 use tokio::sync::Notify;
@@ -249,8 +249,14 @@ fn plan_run(
         let skipped = skipped.map(|it| &*it.message);
         Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
     }));
+    let retried_by = run.retried_by.as_ref().map(|it| it.as_str());
     let submission = steading_pipeline::Submission {
-        run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued, fates: &fates }),
+        run: Some(RunName {
+            queued: &queued,
+            fates: &fates,
+            retried_by,
+            ..RunName::new(&id, run.retries + 1)
+        }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
         ..submission
@@ -344,14 +350,15 @@ pub(super) fn plan(
     Ok(Planned { jobs, complete: plan.complete })
 }
 
-/// The concurrency group of the run. `stand_in` is the run's id to expressions: they use
-/// it to tell runs apart, and the run has none yet.
+/// The concurrency group of the run in one of its attempts. Its id to expressions is that of its request: they use
+/// it to tell runs apart, and at first the run has none.
 pub(crate) fn run_concurrency(
     parsed: &Parsed,
-    stand_in: &str,
+    request: &RequestId,
+    (attempt, retried_by): (u32, Option<&str>),
 ) -> Result<Option<Concurrency>, String> {
     let submission = steading_pipeline::Submission {
-        run: Some(RunName::new(stand_in, 1)),
+        run: Some(RunName { retried_by, ..RunName::new(request.as_str(), attempt) }),
         ..submission(parsed, Site::Nowhere)
     };
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))

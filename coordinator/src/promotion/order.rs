@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 use steading_cas::tree::{self, Entry};
-use steading_core::{Order, Project, Release, State};
+use steading_core::{Order, Project, Release, RequestStage, State};
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_model::{DigestFunction, Principal, RunId, Trust};
 use steading_pipeline::import::OVERLAY_FILE;
@@ -140,6 +140,22 @@ fn meant<'a>(
     {
         return Err(format!(
             "a rollout is under way in `{name}`: `stead cancel {}` takes that back, and `--to DIGEST --supersede` goes further",
+            job.run
+        ));
+    }
+    // Its success would make another release the way back.
+    let deploys = state.deploy_requests(project.id).map(|it| it.1).find(|it| {
+        let release = state.release(project.id, it.release).map(|it| &it.definition);
+        let target = targets.iter().find(|(of, _)| release.is_some_and(|it| it.name == *of));
+        let live = target.and_then(|it| it.1.history.last());
+        (it.stage, &*it.environment, digest) == (RequestStage::Begun, name, "")
+            && live.is_some_and(|live| live.digest != state.subject_of(project.id, it))
+            && state.rollout_of(it.job).is_none()
+            && state.deploy(it.job).is_some_and(|it| !it.definition.is_beside)
+    });
+    if let Some(job) = deploys.and_then(|it| state.job(it.job)) {
+        return Err(format!(
+            "{0} deploys to `{name}` just now: say this again once it has ended, as by `stead cancel {0}`; or say `--to DIGEST --supersede`",
             job.run
         ));
     }

@@ -154,6 +154,33 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
 }
 
 #[test]
+fn a_retry_is_of_who_asked_for_it_and_in_the_groups_of_its_attempt() {
+    let farm = Teams::start(&["ada", "bo"]);
+    let group = |name| {
+        format!("{{group: '{name}-${{{{ github.run_attempt }}}}', cancel-in-progress: true}}")
+    };
+    let by = "echo by $GITHUB_TRIGGERING_ACTOR, not $GITHUB_ACTOR; test $GITHUB_RUN_ATTEMPT = 2";
+    let jobs = [
+        format!("a: {{runs-on: '${{{{ vars.ON }}}}', concurrency: {}, steps: [run: '{by}']}}", group("job")),
+        "b: {runs-on: '${{ vars.ON }}', if: github.triggering_actor != 'bo', steps: [run: 'false']}".to_owned(),
+    ];
+    farm.commit(
+        "web",
+        &format!("on: push\nconcurrency: {}\njobs: {{{}}}", group("run"), jobs.join(", ")),
+    );
+    let _agent = farm.agent("plain", &[]);
+    farm.as_("ada", "submit web/ci.yml --var ON=self-hosted --wait").ended(1);
+    farm.as_("ada", "submit web/ci.yml --var ON=nobody").ended(0);
+    farm.as_("bo", "retry run-1").ended(0);
+    farm.as_("bo", "watch run-1").ended(0).said("1 skipped");
+    let said = farm.as_("bo", "logs run-1 a").said("by bo, not ");
+    assert!(!said.out.contains("not bo"), "{said}");
+    let other = farm.as_("ada", "explain run-2").ended(0);
+    assert!(!other.out.contains("cancel"), "{other}");
+    farm.admin("cancel run-2").ended(0);
+}
+
+#[test]
 fn a_grant_that_is_taken_away_ends_a_followed_log() {
     let farm = Teams::start(&["ada"]);
     let _agent = farm.agent("plain", &[]);

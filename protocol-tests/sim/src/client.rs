@@ -159,7 +159,7 @@ impl World {
         let (revision, again) = (row.revision, dag::keys_to_plan_again(&self.audit.state, row));
         let body = Digest { hash: [3; 32], size: run.counter() };
         let request = dag::request(&format!("r{}-{}", run.counter(), row.retries), body);
-        let proposal = Proposal::RetryRun { run, request, revision, again };
+        let proposal = Proposal::RetryRun { run, request, revision, again, concurrency: None };
         let times = if self.dice.chance(1, 4) { 2 } else { 1 };
         for _ in 0..times {
             self.ask(Peer::Client(client), Purpose::Retry, proposal.clone(), NO_END);

@@ -4,6 +4,7 @@
 mod approvals;
 mod cloud;
 mod evidence;
+mod orders;
 mod platforms;
 mod proxy;
 mod rollouts;

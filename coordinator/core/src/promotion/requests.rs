@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use steading_model::{FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
+use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
 
 use super::persons::alias_of;
 use super::rules::Unmet;
@@ -14,6 +14,7 @@ use crate::deploys::{
     Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy,
     RequestStage, Target,
 };
+use crate::level::LEVEL_ELEVENTH;
 use crate::limits::one_more;
 use crate::proposal::Outcome;
 use crate::rows::{Member, Run};
@@ -273,6 +274,9 @@ impl State {
             &[("conclusion", conclusion.as_str()), ("why", &message)],
         );
         self.deploy_requests.set(&(project, request.ballot.number), None);
+        if conclusion == Conclusion::Cancelled {
+            self.end_later_legs(turn, job);
+        }
         turn.review.insert(project);
     }
 
@@ -392,12 +396,28 @@ impl State {
             .group_of(member)
             .is_none_or(|(key, _)| self.group(&key).is_some_and(|it| it.holder == member));
         let is_ready = has_group && self.run(run).is_some_and(Run::is_started);
-        if let Some(why) = self.overtaken(project, &request) {
+        if let Some(why) =
+            self.overtaken(project, &request).or_else(|| self.passed_by_run(&request))
+        {
             return self.cancel_job(turn, id, &why);
         }
         let supersedes = request.order.as_ref().is_some_and(|it| it.supersede);
+        let is_new = self.is_at(LEVEL_ELEVENTH);
+        let is_passed = |it: &&DeployRequest| {
+            is_new
+                && is_ready
+                && request.is_return()
+                && !it.is_return()
+                && it.stage == RequestStage::Cleared
+        };
+        if let Some(holder) = self.holder_of_target(project, &request).filter(is_passed).cloned() {
+            // It may wait for an agent for as long as it likes.
+            self.put_request(turn, project, DeployRequest { stage: RequestStage::Met, ..holder });
+        }
+        let is_own =
+            |it: &DeployRequest| is_new && self.job(it.job).is_some_and(|it| it.run == run);
         match self.holder_of_target(project, &request) {
-            Some(holder) if supersedes && !holder.is_return() => {
+            Some(holder) if supersedes && !holder.is_return() && !is_own(holder) => {
                 self.cancel_job(
                     turn,
                     holder.job,

@@ -2,8 +2,9 @@
 
 use steading_model::{JobId, ProjectId};
 
-use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay};
-use crate::rows::{Member, Run};
+use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay, TargetKey};
+use crate::level::LEVEL_ELEVENTH;
+use crate::rows::{Job, Member, Run};
 use crate::state::{State, Turn};
 
 impl State {
@@ -41,8 +42,10 @@ impl State {
             ));
         }
         let live = history.last();
-        let came_after =
-            |it: &Stay| it.since > request.ballot.opened || it.request > request.ballot.number;
+        // Other jobs of its run may have come first.
+        let asked = begun.filter(|_| self.is_at(LEVEL_ELEVENTH));
+        let asked = asked.map_or(request.ballot.opened, |it| it.retried.unwrap_or(it.created));
+        let came_after = |it: &Stay| it.since > asked || it.request > request.ballot.number;
         if let Some(live) = live.filter(|it| is_later(it.release) && (is_own || came_after(it))) {
             return Some(format!(
                 "a newer release is live there, by request-{}: `stead promote` asks for an older one",
@@ -56,6 +59,81 @@ impl State {
             is_later(it.release) && (is_own || it.ballot.number > request.ballot.number)
         })?;
         Some(format!("request-{}, of a newer release, took its place in line", newer.ballot.number))
+    }
+
+    /// The same for a job without a release, whose run has given its concurrency group back meanwhile: on GitHub no later one could have passed it.
+    pub(super) fn passed_by_run(&self, request: &DeployRequest) -> Option<String> {
+        let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
+        let goes_there = |job: &Job| {
+            self.deploy(job.id).map(|it| &it.definition).is_some_and(|it| {
+                it.environment == request.environment && it.release.is_empty() && !it.is_beside
+            })
+        };
+        let group = |run| self.group_of(Member::Run { run }).map(|it| it.0);
+        let is_first = self.run(job.run).is_some_and(|it| it.retries == 0);
+        let own = group(job.run).filter(|_| is_first && goes_there(job))?;
+        let mut later = self.runs_newest_first().map(|it| it.id).take_while(|it| *it > job.run);
+        let run = later.find(|run| {
+            self.legs_of(*run, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
+                && group(*run).as_ref() == Some(&own)
+        })?;
+        Some(format!(
+            "{run}, later in its concurrency group, has deployed there: `stead retry` asks anew"
+        ))
+    }
+
+    /// Where all stay in line for a concurrency group, they go in its order: one that asks counts, though it holds nothing.
+    pub(super) fn ahead_in_queue(
+        &self,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> Option<String> {
+        let members = |job: &Job| [Member::Job { job: job.id }, Member::Run { run: job.run }];
+        let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
+        let queues =
+            members(job).map(|it| self.group_of(it).filter(|it| it.1.queue_all).map(|it| it.0));
+        let earlier = self.deploy_requests(project).map(|it| it.1);
+        let earlier = earlier
+            .take_while(|it| it.ballot.number < request.ballot.number && queues != [None, None]);
+        let mut asking = earlier
+            .filter(|it| it.stage == RequestStage::Asks && it.environment == request.environment);
+        asking.find_map(|it| {
+            let other = self.job(it.job).filter(|it| it.run != job.run)?;
+            let mut groups = members(other).into_iter().filter_map(|it| Some(self.group_of(it)?.0));
+            let (_, group) = groups.find(|it| queues.iter().flatten().any(|own| own == it))?;
+            Some(format!(
+                "request-{} comes first, in concurrency group `{group}`",
+                it.ballot.number
+            ))
+        })
+    }
+
+    /// The job has been cancelled. Where legs take turns and fail fast, production does not follow a staging that did not take place.
+    pub(super) fn end_later_legs(&mut self, turn: &mut Turn, id: JobId) {
+        let Some(Job { run, definition, .. }) = self.job(id) else { return };
+        let has_failed =
+            self.matrices.get(&(*run, definition.key.clone())).is_some_and(|it| it.failed);
+        let goes_on = !has_failed && self.run(*run).is_some_and(|it| it.cancel.is_none());
+        if !(self.is_at(LEVEL_ELEVENTH)
+            && goes_on
+            && definition.fail_fast
+            && definition.max_parallel > 0)
+        {
+            return;
+        }
+        let why =
+            format!("`{}` comes first, by `max-parallel`, and was cancelled", definition.name);
+        let is_later = |it: &&Job| {
+            it.definition.leg > definition.leg
+                && it.is_queued()
+                && self.stage_of(it.id) != Some(RequestStage::Begun)
+        };
+        let later =
+            Vec::from_iter(self.legs_of(*run, &definition.key).filter(is_later).map(|it| it.id));
+        // From the last one, so that none finds more to end.
+        for leg in later.into_iter().rev() {
+            self.cancel_job(turn, leg, &why);
+        }
     }
 
     /// What went live ends what asks for older releases.
@@ -75,22 +153,23 @@ impl State {
         }
     }
 
-    /// A rollback ends what asked before it for one of the digests that it has `left`: that would undo it.
+    /// The rollback of this number ends what asked before it for one of the digests that it has `left`: that would undo it.
     pub(super) fn end_taken_back(
         &mut self,
         turn: &mut Turn,
-        project: ProjectId,
-        rollback: &DeployRequest,
+        ((project, environment, name), number): (&TargetKey, u64),
         left: &[String],
     ) {
-        let number = rollback.ballot.number;
         let undoes = |it: &&DeployRequest| {
+            let release = self.release(*project, it.release).map(|it| &it.definition);
             it.stage < RequestStage::Begun
                 && it.ballot.number < number
-                && left.iter().any(|digest| digest == self.subject_of(project, it))
+                && it.environment == *environment
+                && release.is_some_and(|it| it.name == *name && left.contains(&it.digest))
         };
         let why = format!("its release was rolled back there, by request-{number}");
-        for job in Vec::from_iter(self.rivals(project, rollback).filter(undoes).map(|it| it.job)) {
+        let open = self.deploy_requests(*project).map(|it| it.1);
+        for job in Vec::from_iter(open.filter(undoes).map(|it| it.job)) {
             self.cancel_job(turn, job, &why);
         }
     }

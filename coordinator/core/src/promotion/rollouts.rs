@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Conclusion, Epoch, JobId, Principal, ProjectId, Trust, Work};
+use steading_model::{Conclusion, Epoch, JobId, Principal, ProjectId, Timestamp, Trust, Work};
 
 use super::refused;
 use super::requests::URGENT;
@@ -11,6 +11,7 @@ use crate::deploys::{
     Deploy, DeployRequest, NewRelease, Phase, Rollout, Standing, Stay, Target, TargetKey,
 };
 use crate::effect::Rejection;
+use crate::level::LEVEL_ELEVENTH;
 use crate::limits::at_most;
 use crate::proposal::Lease;
 use crate::rows::Job;
@@ -132,7 +133,8 @@ impl State {
                     self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
                 let stuck = target.rollout.take().filter(|it| it.standing.phase == Phase::Stuck);
                 let stay = self.stay_of(project, request);
-                self.go_live(turn, (&key, request), target, (stuck.map(|it| it.new.digest), stay));
+                let from = stuck.map(|it| self.beside(&it, &stay.digest).0);
+                self.go_live(turn, (&key, request), target, (from, stay));
                 self.audit_request(turn, ("rollout.live", "", project), request, &[]);
             }
             None => self.note_half_done(turn, (&key, request), why),
@@ -248,14 +250,21 @@ impl State {
         (rollout.standing.phase, rollout.at) =
             (if serves_new { Phase::Live } else { Phase::Returned }, turn.now);
         let (digest, serves) = (rollout.new.digest.clone(), if serves_new { "new" } else { "old" });
+        let (is_new, mut left) = (self.is_at(LEVEL_ELEVENTH), Vec::new());
         if serves_new {
             if rollout.is_rollback {
-                target.leave_for(&digest);
+                left = target.leave_for(&digest);
+                left.extend(Some(rollout.standing.old.clone()).filter(|it| *it != digest));
             }
             target.push(Stay { since: turn.now, ..rollout.new.clone() });
+        } else if is_new {
+            target.return_to(&rollout.standing.old, turn.now);
         }
         target.rollout = Some(rollout);
         self.targets.put(&key, target);
+        if is_new {
+            self.end_taken_back(turn, (&key, number), &left);
+        }
         let fields = [
             ("environment", &*key.1),
             ("request", &number.to_string()),
@@ -283,21 +292,31 @@ impl State {
             .rfind(|it| it.digest == new.digest)
             .map(|it| it.handle.clone())
             .unwrap_or_default();
-        let stuck = target.and_then(|it| it.stuck()).filter(|it| it.new.digest != new.digest);
-        let old = stuck.map(|it| &it.new).or(history.last()).cloned().unwrap_or_default();
+        let stuck = target.and_then(|it| it.stuck()).map(|it| self.beside(it, &new.digest));
+        let live = || Some((history.last()?.digest.clone(), history.last()?.handle.clone()));
+        let (old, old_handle) =
+            stuck.filter(|it| it.0 != new.digest).or_else(live).unwrap_or_default();
         let (why, by_hand, new_handle) = (String::new(), String::new(), new.handle.clone());
         let standing = Standing {
             phase: Phase::Observing,
             step: 0,
             weight: 0,
-            old: old.digest,
-            old_handle: old.handle,
+            old,
+            old_handle,
             new_handle,
             why,
             by_hand,
         };
         let (job, is_rollback) = (request.job, request.is_return());
         Rollout { job, new, said: (lease.epoch, 0), standing, at: turn.now, is_rollback }
+    }
+
+    /// What may serve beside this digest where that rollout is stuck, with its handle. A rollback that is asked for again still leaves the same.
+    fn beside(&self, stuck: &Rollout, digest: &str) -> (String, String) {
+        match stuck.is_rollback && stuck.new.digest == digest && self.is_at(LEVEL_ELEVENTH) {
+            true => (stuck.standing.old.clone(), stuck.standing.old_handle.clone()),
+            false => (stuck.new.digest.clone(), stuck.new.handle.clone()),
+        }
     }
 
     fn put_rollout(
@@ -319,14 +338,7 @@ impl State {
             {
                 target.mark_returned(&stay.digest);
             }
-            if !old.is_empty() && target.history.last().is_none_or(|it| it.digest != old) {
-                // What it had adopted, which may be a release that was live before.
-                let known = target.history.iter().rfind(|it| it.digest == old && !it.returned);
-                let (release, by_its_own) =
-                    known.map_or((0, false), |it| (it.release, it.by_its_own));
-                let (digest, since) = (old.clone(), turn.now);
-                target.push(Stay { release, digest, since, by_its_own, ..Stay::default() });
-            }
+            target.return_to(&old, turn.now);
         }
         match phase {
             Phase::Live => self.go_live(turn, (key, request), target, (Some(old.clone()), stay)),
@@ -369,7 +381,7 @@ impl State {
         target.push(Stay { since: turn.now, ..stay });
         self.put_target(key, target);
         self.end_overtaken(turn, key.0, request);
-        self.end_taken_back(turn, key.0, request, &left);
+        self.end_taken_back(turn, (key, request.ballot.number), &left);
     }
 
     fn put_target(&mut self, key: &TargetKey, target: Target) {
@@ -450,6 +462,21 @@ impl Target {
         }
         self.history.push(stay);
         self.history.drain(..self.history.len().saturating_sub(HISTORY_MAX));
+    }
+
+    /// That serves again which a rollout began from. It may have been adopted or stuck, or a release that was live before.
+    fn return_to(&mut self, old: &str, since: Timestamp) {
+        if !old.is_empty() && self.history.last().is_none_or(|it| it.digest != old) {
+            let known = self.history.iter().rfind(|it| it.digest == old && !it.returned);
+            let (release, by_its_own) = known.map_or((0, false), |it| (it.release, it.by_its_own));
+            self.push(Stay {
+                release,
+                digest: old.to_owned(),
+                since,
+                by_its_own,
+                ..Stay::default()
+            });
+        }
     }
 
     /// A rollback leaves all that it passes: else the next one would go forward. Their digests.

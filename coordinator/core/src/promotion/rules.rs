@@ -9,6 +9,7 @@ use crate::deploys::{
     DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, RequestStage, Source,
     Target,
 };
+use crate::level::LEVEL_ELEVENTH;
 use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Tenancy;
@@ -84,6 +85,7 @@ impl State {
         let mut lacks = self.lacks_of_release(now, &case);
         lacks.extend(self.lack_of_turn(&case));
         if request.emergency.is_none() {
+            lacks.extend(self.ahead_in_queue(project, request));
             lacks.extend(self.lacks_of_people(now, &case));
         }
         if lacks.is_empty() { Ok(()) } else { Err(Unmet::NotYet(lacks)) }
@@ -289,7 +291,7 @@ impl State {
         lacks
     }
 
-    /// `max-parallel` keeps its order: a leg that asks counts, though it holds nothing.
+    /// `max-parallel` keeps its order: a leg counts until it has ended, though it may hold nothing.
     fn lack_of_turn(&self, Case { project, request, .. }: &Case<'_>) -> Option<String> {
         let job = self.job(request.job).filter(|it| it.definition.max_parallel > 0)?;
         let is_before = |it: &&Job| {
@@ -298,7 +300,8 @@ impl State {
                 && it.definition.leg < job.definition.leg
         };
         let others = self.deploy_requests(*project).filter(|it| {
-            it.1.stage == RequestStage::Asks && it.1.environment != request.environment
+            (it.1.stage == RequestStage::Asks || self.is_at(LEVEL_ELEVENTH))
+                && it.1.environment != request.environment
         });
         let before = others
             .filter_map(|it| self.job(it.1.job))

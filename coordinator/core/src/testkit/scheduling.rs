@@ -24,6 +24,7 @@ pub(super) fn proposal(
                 request: super::request(words[1], options),
                 revision: options.number("r", current) as u32,
                 again: options.plain[2..].iter().map(|key| (*key).to_owned()).collect(),
+                concurrency: concurrency(options).map(Some),
             }
         }
         "give-up" => Proposal::GiveUp { jobs: words.iter().map(|word| id(word)).collect() },

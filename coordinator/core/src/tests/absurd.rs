@@ -338,6 +338,7 @@ pub(super) fn absurd(state: &State, dice: &mut Dice) -> Proposal {
             request: dice.request(),
             revision: dice.small(),
             again: dice.texts(),
+            concurrency: dice.flag().then(|| dice.concurrency()),
         },
         17 => Proposal::GiveUp { jobs: vec![dice.job(state); 3] },
         18 => Proposal::RecordStale { lease: dice.lease(state), outcome: dice.outcome() },

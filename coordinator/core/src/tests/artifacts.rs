@@ -1,5 +1,6 @@
 use steading_model::RunId;
 
+use crate::Rejection;
 use crate::testkit::{Stage, check};
 
 #[test]
@@ -109,4 +110,27 @@ fn what_a_lost_attempt_made_of_another_jobs_artifact_stays() {
          3s  complete L3 success",
     );
     assert_eq!(stage.state.artifacts_of(RunId::from_counter(1)).count(), 2);
+}
+
+#[test]
+fn a_retry_frees_the_names_that_the_jobs_which_it_repeats_had_taken() {
+    let taken =
+        |name: &str, job: &str| Rejection::ArtifactTaken { name: name.into(), job: job.into() };
+    Stage::default().tell(&format!(
+        "0s  agent A1 slots=9
+         0s  admit R1 build one two
+         0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1
+         1s  artifact L1 dist
+         1s  artifact L2 logs
+         1s  complete L1 success
+         1s  complete L2 failure user
+         1s  complete L3 failure user
+         2s  retry run-1 Q1
+         2s  assign job-2 agent-1 job-3 agent-1
+         3s  artifact L5 logs root=two    -> nothing
+         3s  artifact L4 logs root=three  -> ! {}
+         3s  artifact L5 dist root=two    -> ! {}",
+        taken("logs", "two"),
+        taken("dist", "build"),
+    ));
 }

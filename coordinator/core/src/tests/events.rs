@@ -197,6 +197,7 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
                 request: request("again", Principal::farm()),
                 revision,
                 again: Vec::new(),
+                concurrency: None,
             },
         )
         .unwrap();

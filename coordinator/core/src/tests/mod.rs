@@ -31,5 +31,6 @@ mod room;
 mod runs;
 mod shares;
 mod stored;
+mod turns;
 mod usage;
 mod ways_back;

@@ -288,6 +288,7 @@ fn scheduling_proposal(state: &State, kind: u8, [a, b, c, d]: [u8; 4]) -> Propos
                 request: request(c, d % 2),
                 revision: run.map_or(0, |run| run.revision) + u32::from(d % 8 == 0),
                 again: keys.map(str::to_owned).collect(),
+                concurrency: None,
             }
         }
         2 => {

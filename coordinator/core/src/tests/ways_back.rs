@@ -4,7 +4,7 @@ use super::rollouts::{live, released, roll, way_back};
 use crate::testkit::Stage;
 
 /// Jobs 4 and 5 have made `a` and then `b` live in staging.
-fn two_live() -> Stage {
+pub(super) fn two_live() -> Stage {
     let mut stage = released();
     stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b")));
     stage

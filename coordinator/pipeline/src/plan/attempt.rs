@@ -1,4 +1,4 @@
-//! `github.run_attempt` in a run that is retried.
+//! `github.run_attempt` and `github.triggering_actor` in a run that is retried.
 //!
 //! A call has no row: each plan evaluates it again, and must come to what its jobs were made with. So its matrix is that of
 //! the attempt of its oldest job, and a leg's outputs are those of the attempt of its newest job that ran. What is planned
@@ -22,12 +22,16 @@ pub struct Queued<'a> {
 }
 
 /// Whether a retry has to plan the job of this key anew, and not just queue it: it is called by a matrix with
-/// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is.
+/// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is, or whose.
 pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
     pipeline.way(key).any(|(_, job)| {
         let Job { condition, runs_on, timeout_minutes, continue_on_error, strategy, .. } = job;
         let own = [&runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
-        own.chain(&runs_on.labels).any(|it| asks(&it.value, false))
+        let called = job.call.iter().flat_map(|it| &it.pipeline.concurrency);
+        let groups = job.concurrency.iter().chain(called).flat_map(|it| {
+            std::iter::once(&it.group).chain(&it.cancel_in_progress).chain(&it.queue)
+        });
+        own.chain(&runs_on.labels).chain(groups).any(|it| asks(&it.value, false))
             || condition.as_ref().is_some_and(|it| asks(&it.value, true))
             || strategy.matrix.as_ref().is_some_and(node_asks)
             || job.call.as_ref().is_some_and(|it| strategy.max_parallel.is_some() || inputs_ask(it))
@@ -46,7 +50,7 @@ pub fn is_called_by_attempt(pipeline: &Pipeline, key: &str) -> bool {
 fn asks(text: &str, is_condition: bool) -> bool {
     let mut members = Members::default();
     members.read(text, is_condition, "github");
-    members.has("run_attempt")
+    members.has("run_attempt") || members.has("triggering_actor")
 }
 
 fn node_asks(node: &Node) -> bool {
@@ -72,6 +76,10 @@ impl<'a> Planner<'a> {
         if let (Some(attempt), Value::Object(github)) = (attempt, &self.github) {
             let mut github = Object::clone(github);
             github.insert("run_attempt", Value::string(attempt.to_string()));
+            // Of the attempts between the first and this one, nobody has kept it.
+            if let Some(actor) = github.get("actor").filter(|_| attempt == 1).cloned() {
+                github.insert("triggering_actor", actor);
+            }
             contexts.set("github", Value::object(github));
             if let Some(inputs) = self.within.earlier_inputs.get(&attempt) {
                 contexts.set("inputs", inputs.clone());

@@ -80,6 +80,8 @@ pub struct RunName<'a> {
     pub id: &'a str,
     /// From 1, one more each time that the run is retried.
     pub attempt: u32,
+    /// Who did that last, if not its submitter.
+    pub retried_by: Option<&'a str>,
     /// Of a run that was retried, in the order of the keys.
     pub queued: &'a [Queued<'a>],
     /// Of all jobs so far, where the submission [leaves some out](Submission::leaves_out).
@@ -89,7 +91,7 @@ pub struct RunName<'a> {
 impl<'a> RunName<'a> {
     /// Of a run that has no job of an earlier attempt.
     pub const fn new(id: &'a str, attempt: u32) -> Self {
-        Self { id, attempt, queued: &[], fates: &[] }
+        Self { id, attempt, retried_by: None, queued: &[], fates: &[] }
     }
 }
 

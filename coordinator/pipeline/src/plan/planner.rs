@@ -86,6 +86,9 @@ impl<'a> Planner<'a> {
                 named.insert(name, Value::string(run.id));
             }
             named.insert("run_attempt", Value::string(run.attempt.to_string()));
+            if let Some(by) = run.retried_by {
+                named.insert("triggering_actor", Value::string(by));
+            }
             github = Value::object(named);
         }
         Self {

@@ -95,8 +95,9 @@ impl Rollout<'_, '_, '_> {
         self.orders = self.say(Phase::Observing).await?;
         self.at = self.orders.rollout.take().unwrap_or_default();
         let halted = match self.at.phase() {
-            Phase::Live => return Ok(()),
-            Phase::Returned | Phase::Stopped | Phase::Stuck => return Err(self.verdict()),
+            // The attempt before may have been lost in `finish`.
+            phase @ (Phase::Live | Phase::Returned) => return self.end(phase).await,
+            Phase::Stopped | Phase::Stuck => return Err(self.verdict()),
             _ if self.orders.rollback => return self.roll_back().await,
             Phase::Returning => Err(Halt::Failed(self.at.why.clone())),
             Phase::Observing | Phase::Shifting | Phase::Checking | Phase::Watching => {

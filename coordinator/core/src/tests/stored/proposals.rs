@@ -42,6 +42,9 @@ const RUNS: &[fn(&mut Fill) -> Proposal] = &[
         request: a_request(f),
         revision: f.small(),
         again: vec![f.text(), f.text()],
+        concurrency: f.since(17, |f| {
+            Some(Some(Concurrency { group: f.text(), cancel_in_progress: false, queue_all: true }))
+        }),
     },
     |f| Proposal::GiveUp { jobs: vec![job(f), job(f)] },
 ];

@@ -221,6 +221,7 @@ fn a_run(f: &mut Fill) -> Run {
         retries: f.small(),
         retried: f.since(11, |f| replan.then(|| time(f))),
         doubted: f.since(13, |_| stalled),
+        retried_by: f.since(17, |f| Some(f.text().parse().unwrap())),
     }
 }
 

@@ -1,0 +1,169 @@
+//! In which order deploys go, and what a rollback passes. Each story went otherwise before the eleventh feature level.
+
+use super::approvals::farm;
+use super::rollouts::{live, released, roll, way_back};
+use super::ways_back::two_live;
+
+const BY_CI: &str = "trust=trusted by=ci";
+
+#[test]
+fn a_leg_waits_for_the_one_before_it_whatever_that_waits_for() {
+    released().tell(&format!(
+        "0s environment dev
+         {}
+         2s admit R5 ship/0(to=staging,digest=b,max=1) ship/1(to=dev,digest=b,max=1) {BY_CI} group=g
+         2s show wait job-6 agent-1  -> request-3 for `dev`: `ship/0` comes first, by `max-parallel`
+         3s phase L4 2 live
+         3s complete L4 success
+         3s assign job-5 agent-1
+         3s admit R6 build {BY_CI} group=g
+         4s complete L5 success
+         4s show queue               -> job-6",
+        roll("1s", 4, "digest=a", "checking"),
+    ));
+}
+
+#[test]
+fn and_does_not_follow_one_that_was_cancelled_unless_they_do_not_fail_fast() {
+    for (fast, queue) in [(",fast", ""), ("", "job-2")] {
+        farm().tell(&format!(
+            "0s environment staging wait=1h \n 0s environment dev
+             1s admit R1 ship/0(to=staging,max=1{fast}) ship/1(to=dev,max=1{fast}) {BY_CI}
+             2s environment staging wait=2h
+             2s show queue  -> {queue}"
+        ));
+    }
+}
+
+#[test]
+fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_ran() {
+    released().tell(&format!(
+        "1s admit R4 check(needed) more {BY_CI}
+         1s assign job-4 agent-1
+         {}
+         3s complete L4 success
+         3s extend run-4 seen=1 ship(to=staging,digest=b,order=ci)
+         3s show why job-6  -> a newer release is live there, by request-1: `stead promote` asks for an older one
+         4s admit R6 ship(to=staging,digest=b,order=ci) {BY_CI}
+         4s show queue      -> job-7",
+        live("2s", 5, "digest=c,order=ci"),
+    ));
+}
+
+#[test]
+fn where_all_stay_in_line_none_passes_one_that_asks() {
+    for (of_job, of_run) in [(",group=g,queues", ""), ("", "group=g queues")] {
+        farm().tell(&format!(
+            "0s environment production approvals=1 of=ada
+             1s admit R1 ship(to=production{of_job}) {BY_CI} {of_run}
+             2s admit R2 ship(to=production{of_job}) {BY_CI} {of_run}
+             3s approve 2 by=ada
+             3s show wait job-2 agent-1  -> request-2 for `production`: request-1 comes first, in concurrency group `g`
+             4s approve 1 by=ada
+             4s show queue               -> job-1
+             4s assign job-1 agent-1
+             5s complete L1 success
+             5s show queue               -> job-2"
+        ));
+    }
+}
+
+#[test]
+fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
+    farm().tell(&format!(
+        "0s environment canary wait=1h \n 0s environment production
+         1s admit R1 try(to=canary,needed) more {BY_CI} group=g
+         2s admit R2 ship(to=production) {BY_CI} group=g
+         2s assign job-2 agent-1
+         3s complete L1 success
+         2h review
+         2h assign job-1 agent-1
+         2h complete L2 success
+         2h extend run-1 seen=1 ship(to=production) other(to=production)
+         2h show why job-3  -> run-2, later in its concurrency group, has deployed there: `stead retry` asks anew
+         2h show queue      -> job-4"
+    ));
+}
+
+#[test]
+fn a_run_that_has_begun_keeps_its_place_in_line_unless_the_next_one_cancels() {
+    for (cancels, want) in [("", "queued"), ("cancels", "cancelled cancelled")] {
+        farm().tell(&format!(
+            "0s environment production approvals=1 of=ada
+             1s admit R1 build ship(to=production) {BY_CI} group=g
+             1s assign job-1 agent-1
+             2s complete L1 success
+             3s admit R2 build {BY_CI} group=g
+             3s assign job-3 agent-1
+             4s approve 1 by=ada
+             5s admit R3 build {BY_CI} group=g {cancels}
+             5s show job-2  -> {want}"
+        ));
+    }
+}
+
+#[test]
+fn a_promotion_supersedes_no_job_of_its_own() {
+    let flags = "to=staging,digest=a,order=ci,supersede";
+    released().tell(&format!(
+        "1s admit R4 web({flags}) assets({flags},beside) {BY_CI}
+         1s assign job-4 agent-1
+         2s complete L4 success
+         2s show queue  -> job-5"
+    ));
+}
+
+#[test]
+fn a_rollback_passes_what_has_not_begun() {
+    two_live().tell(&format!(
+        "3s admit R6 ship(to=staging,digest=c) {BY_CI}
+         4s admit R7 ship(to=staging,digest=a,back=ci) {BY_CI}
+         4s show queue  -> job-7
+         4s assign job-6 agent-1 job-7 agent-1
+         5s complete L6 success
+         5s show live staging  -> a b(returned) a
+         5s show queue  -> job-6"
+    ));
+    two_live().tell(&format!(
+        "3s admit R6 build {BY_CI} group=g queues
+         3s admit R7 build {BY_CI} group=g queues
+         4s admit R8 ship(to=staging,digest=a,back=ci) {BY_CI} group=g queues
+         4s assign job-6 agent-1
+         5s complete L6 success
+         5s show queue  -> job-8"
+    ));
+}
+
+#[test]
+fn a_rollback_that_is_stuck_knows_which_stuck_release_it_leaves() {
+    // Job 7 asks for `c` again, and request 5 is the rollback.
+    let stuck = || {
+        let mut stage = two_live();
+        stage.tell(&format!(
+            "{}
+             3s complete L6 failure user
+             4s admit R7 ship(to=staging,digest=c,order=ci) {BY_CI}
+             5s admit R8 ship(to=staging,rolls,digest=b,back=ci) {BY_CI}
+             5s assign job-8 agent-1
+             5s phase L7 0 observing
+             5s complete L7 failure user",
+            roll("3s", 6, "digest=c", "shifting"),
+        ));
+        stage
+    };
+    let again = |rolls| {
+        format!(
+            "25h admit R9 ship(to=staging,{rolls}digest=b,back=ci) {BY_CI} \n 25h assign job-9 agent-1"
+        )
+    };
+    for way in [
+        again("rolls,") + "\n 25h phase L8 0 observing \n 25h phase L8 1 live",
+        again("") + "\n 25h complete L8 success",
+        "25h settle 5 new by=ci".to_owned(),
+    ] {
+        stuck().tell(&format!("{way} \n 25h show job-7  -> cancelled cancelled"));
+    }
+    let mut stage = stuck();
+    stage.tell("25h settle 5 old by=ci \n 25h show live staging  -> a b c [b returned]");
+    assert_eq!(way_back(&stage), "b");
+}

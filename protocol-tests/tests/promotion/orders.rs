@@ -1,0 +1,41 @@
+//! Promotions and rollbacks of jobs that need no platform.
+
+use super::{BUILD, DEPLOY, Shop};
+
+/// With this workflow for `live`, and the digests of three releases.
+fn shop(deploy: &str) -> (Shop, [String; 3]) {
+    let shop = Shop::start(1, 2);
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    shop.write("source/.github/workflows/deploy.yml", deploy);
+    shop.farm.farm().shared_file("calls");
+    shop.environments(&["live"], "deploy.yml");
+    let digests = ["v1", "v2", "v3"].map(|it| shop.release(it));
+    (shop, digests)
+}
+
+#[test]
+fn no_rollback_skips_what_is_live_for_a_deploy_that_is_under_way() {
+    let step = "cat version >> DIR/calls; while grep -q v3 version; do sleep 0.05; done";
+    let (shop, digests) = shop(&format!("{DEPLOY}\n      - run: {step}"));
+    let promote = |at: usize| shop.order("ci", &format!("promote {} live", digests[at]));
+    shop.ends(&promote(0), true);
+    shop.ends(&promote(1), true);
+    let bad = promote(2);
+    shop.until("it deploys", || shop.read("calls").ends_with("v3"));
+    shop.refused("ci", "rollback live", &format!("{bad} deploys to `live` just now"));
+    shop.say("ci", &format!("cancel {bad}"));
+    shop.ends(&bad, false);
+    shop.ends(&shop.order("ci", "rollback live"), true);
+    assert_eq!(shop.read("calls"), "v1v2v3v2");
+}
+
+#[test]
+fn the_attempt_after_one_that_went_live_does_its_finish() {
+    let steps = "
+      - uses: steading/rollout
+        with: {shift: echo shift >> DIR/calls, finish: echo finish >> DIR/calls, for: 0s}
+      - run: test $(grep -c finish DIR/calls) = 2";
+    let (shop, digests) = shop(&(DEPLOY.replace("{release: '", "{retry: 1, release: '") + steps));
+    shop.ends(&shop.order("ci", &format!("promote {} live", digests[0])), true);
+    assert_eq!(shop.read("calls"), "shift\nshift\nfinish\nfinish\n");
+}
