@@ -72,6 +72,7 @@ mod screen;
 mod services;
 mod signals;
 mod spool;
+mod states;
 mod status;
 mod submission;
 mod submit;

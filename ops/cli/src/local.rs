@@ -33,10 +33,7 @@ use crate::follow;
 use crate::host::{program, resources};
 use crate::visitors::Visitors;
 
-/// Where `stead run` keeps its state, in the source.
-pub const STATE: &str = ".steading/state";
-
-/// The file in that which names the farm that took the last `stead submit`.
+/// The file in the state which names the farm that took the last `stead submit`.
 pub const SUBMITTED_TO: &str = "submitted-to";
 
 /// The agent's folder in that.
@@ -347,12 +344,6 @@ fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
             channel::in_memory(connect).await
         }
     })
-}
-
-/// Where a state may be that is meant from `here`, the nearest first. That of a checkout around this one is another's.
-pub fn states_above(here: &Path) -> impl Iterator<Item = PathBuf> {
-    let top = crate::find::repository_of(here).unwrap_or(Path::new("/"));
-    here.ancestors().take_while(move |it| it.starts_with(top)).map(|it| it.join(STATE))
 }
 
 /// The socket of a farm of one, while it runs.

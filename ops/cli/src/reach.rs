@@ -18,6 +18,7 @@ use crate::exit::Failure;
 use crate::local::{self, Farm};
 use crate::services::{Pipelines, Service};
 use crate::spool::Spool;
+use crate::states::{STATE, state_above, states_above};
 use crate::text::{clean, quoted_path};
 
 /// A farm that can be asked.
@@ -76,7 +77,7 @@ impl Reach {
                 let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
                     if let Some(farm) = context::of_login()? {
-                        let last = local::states_above(&here).find_map(|it| last_submitted_to(&it));
+                        let last = states_above(&here).find_map(|it| last_submitted_to(&it));
                         if let Some(other) = last.filter(|name| !is_one_farm(name, &farm.name)) {
                             crate::out::tell(format!(
                                 "note: asks the farm of your login; the last run was submitted to {}: for that say `--context` or `--coordinator`\n",
@@ -88,7 +89,7 @@ impl Reach {
                     return Err(Failure::usage(format!(
                         "no {0} in `{1}` or above it\n  hint: `stead run` makes it; or name the farm with --coordinator \
                          or STEADING_COORDINATOR, or the state of `stead run DIR` with --data-dir DIR/{0}",
-                        local::STATE,
+                        STATE,
                         here.display()
                     )));
                 };
@@ -346,11 +347,6 @@ fn last_submitted_to(state: &Path) -> Option<String> {
 /// Of two lists of addresses: coordinators come and go, and each login has its own first.
 fn is_one_farm(one: &str, other: &str) -> bool {
     one.split(',').any(|address| other.split(',').any(|it| it == address))
-}
-
-fn state_above(here: &Path) -> Option<PathBuf> {
-    // `stead submit` keeps something beside it.
-    local::states_above(here).find(|state| state.join("coordinator").is_dir())
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::played::Event;
 use crate::screen::{Screen, Stream};
 use crate::services::Pipelines;
 use crate::signals::Signals;
+use crate::states::{STATE, states_above};
 use crate::submission::{self, Prepared};
 use crate::summary::Summary;
 use crate::text::{clean, quoted_path};
@@ -55,8 +56,7 @@ pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     sources.push(ActionSource::github());
     let prepared = submission::prepare(&args.submission, &event, &sources)?;
     let mut signals = Signals::catch()?.with_hangup()?;
-    let data_dir =
-        args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
+    let data_dir = args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(STATE));
     let agent = agent(&args.host, &args.actions, prepared.uses_actions)?;
     let Some(mut farm) = start(&data_dir, &args.host, agent, &mut signals).await? else {
         return Ok(Ended::Interrupted);
@@ -348,7 +348,7 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
 /// What commands about the run end with, given from where this one was.
 fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
-    let found = local::states_above(&here).find(|dir| dir.is_dir());
+    let found = states_above(&here).find(|dir| dir.is_dir());
     // A farm has runs of the same numbers.
     if given.is_none() && found.is_some_and(|found| found == data_dir) && !context::knows_a_farm() {
         return format!(" {id}");
