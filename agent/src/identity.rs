@@ -65,11 +65,14 @@ pub async fn identity(
             (Err(refused), None) => return Err(refused).context("join the farm"),
             (Err(refused), Some(over)) => {
                 let back = come_back(over, &secure).await;
-                back.map_err(|error| {
-                    tracing::warn!(%error, "the certificate has expired, and was not renewed");
-                    refused
-                })
-                .context("join the farm")?
+                // The last line is read, and it is the certificate's that names the cure.
+                back.map_err(|error| match error.is_expired() {
+                    true => not_renewed(&error).context(format!("join the farm: {refused}")),
+                    false => {
+                        tracing::warn!(%error, "the certificate has expired, and was not renewed");
+                        anyhow::Error::from(refused).context("join the farm")
+                    }
+                })?
             }
         },
         (None, None) => match over {

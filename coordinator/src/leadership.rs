@@ -177,7 +177,7 @@ impl Leadership {
 fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> String {
     let last = match known.as_ms() {
         0 => "and knows nothing of the group yet".to_owned(),
-        _ => format!("and the last that it knows of is of {} UTC", known.date()),
+        _ => format!("and its last entry is of {} UTC", known.date()),
     };
     let stopped = standing.stopped_count;
     let why = match (standing.put_back, standing.stopped) {
@@ -224,7 +224,7 @@ mod tests {
     fn who_hears_of_no_leader_says_what_it_knows_and_what_helps() {
         check(
             "",
-            "hears of none that leads, and the last that it knows of is of 1970-01-01 00:00:07 UTC. Start the others",
+            "hears of none that leads, and its last entry is of 1970-01-01 00:00:07 UTC. Start the others",
         );
         check(
             "new",

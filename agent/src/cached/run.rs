@@ -110,7 +110,8 @@ async fn run_in_scratch(
         }
         let before = platform.before_job(&asked.workspace.dir());
         let serves = has_network && servers::are_there(supervisor, before.as_ref());
-        let alone = not_to_be_kept((&asked, &key), &support, here.is_some(), serves);
+        let is_local = here.is_some();
+        let alone = not_to_be_kept((&asked, &key), &support, is_local, serves);
         // A result of this machine, or that an earlier step asked for, takes no other change of the thread.
         let scopes = asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()));
         let found =
@@ -123,6 +124,9 @@ async fn run_in_scratch(
                 }?;
                 Found::of_entry((&asked, &key), &store, entry, None)
             });
+        if is_local && found.is_some() {
+            again::note_hit((&asked, &key), &store, platform.dir());
+        }
         Ok::<_, CachedError>((support, key, alone, found))
     };
     let (support, key, alone, found) =

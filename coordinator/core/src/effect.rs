@@ -138,7 +138,7 @@ pub enum Rejection {
     TokenUnknown,
     #[error("another token has this id")]
     TokenDiffers,
-    #[error("token is over")]
+    #[error("token has expired")]
     TokenExpired,
     #[error("token was used as often as it may be")]
     TokenUsedUp,

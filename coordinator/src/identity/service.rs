@@ -207,6 +207,11 @@ impl IdentitiesService {
         let own = format!("spiffe://{}/{text}", self.cluster().as_deref().unwrap_or("any"));
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
+            if !text.contains('/') {
+                return invalid(format!(
+                    "say which `{text}`: `client/{text}`, `admin/{text}` or `agent/{text}`"
+                ));
+            }
             invalid(format!(
                 "`{text}` names no member: {error}; say `agent/NAME`, `client/NAME` or `admin/NAME`"
             ))

@@ -25,6 +25,7 @@ use crate::host::{cores, images, labels, program, resources};
 use crate::local;
 use crate::observed::{Observed, Observer};
 use crate::out;
+use crate::out::tell_line;
 use crate::signals::Signals;
 use crate::text::count;
 
@@ -56,12 +57,12 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     match &args.join {
         Some(token) if is_secure => check_token(token)?,
         Some(_) => {
-            eprintln!("warning: the token is not used: a farm is joined at https://HOST:PORT")
+            tell_line!("warning: the token is not used: a farm is joined at https://HOST:PORT")
         }
         None => (),
     }
     for folder in args.sources.iter().filter_map(|it| it.missing_folder()) {
-        eprintln!(
+        tell_line!(
             "warning: `{folder}` of --actions is not there: jobs that use its actions go on to other agents, or fail"
         );
     }
@@ -281,7 +282,7 @@ fn takes(foreign: Option<Foreign>, keeps_apart: bool) -> Result<Takes, Failure> 
         ))),
         Some(Foreign::Only) => {
             if !keeps_apart {
-                eprintln!("warning: a stranger's job can take this agent's key\n  {CURE}");
+                tell_line!("warning: a stranger's job can take this agent's key\n  {CURE}");
             }
             Ok(Takes::Foreign)
         }

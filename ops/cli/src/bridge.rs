@@ -19,6 +19,7 @@ use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, row};
 
@@ -237,12 +238,12 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
         out::say(json, format_args!("  runs-on: {label:<24} # {how}"))?;
     }
     if forge != Forge::GitHub && info.runner.is_some() && !bridge.foreign {
-        eprintln!(
+        tell_line!(
             "note: its own runner does not say whose job it has, so forks' jobs run on ordinary agents"
         );
     }
     if forge == Forge::GitHub && info.runner.is_none() {
-        eprintln!(
+        tell_line!(
             "next: `stead bridge runner {name} FILE`, with an archive from github.com/actions/runner/releases"
         );
     }

@@ -14,6 +14,7 @@ use crate::connect::refusal;
 use crate::coordinators::takes_part;
 use crate::exit::Failure;
 use crate::out;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
@@ -78,7 +79,7 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
         }
         Verb::Add => {
             let line = line_to_join(&of(reach).await?);
-            eprintln!("{}", crate::args::ALIKE);
+            tell_line!("{}", crate::args::ALIKE);
             let lead = "run this on the new machine, with a directory and an address of its own:";
             out::answer(json, json!({ "run": line }), format_args!("{lead}\n{line}"))
         }
@@ -114,7 +115,7 @@ async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Resu
     removed.await.map_err(|status| not_removed(status, force))?;
     let said = format!("coordinator {replica_id} is out of the group");
     out::done(json, &replica_id.to_string(), "removed", said)?;
-    eprintln!(
+    tell_line!(
         "note: contexts that are not used, or cannot be written, learn of no other coordinators: see runbooks/voter-missing.md"
     );
     Ok(())

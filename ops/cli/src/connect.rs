@@ -10,6 +10,7 @@ use steading_proto::tls;
 use tonic::{Code, Status};
 
 use crate::exit::Failure;
+use crate::out::tell_line;
 use crate::text::{clean, duration};
 
 /// How long a coordinator may be away before a client that has a run there gives up.
@@ -180,7 +181,7 @@ impl Backoff {
             && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms
         {
             let most = duration(ms);
-            eprintln!("still trying: {} (for {most} at most)", clean(status.message()));
+            tell_line!("still trying: {} (for about {most})", clean(status.message()));
         }
         goes_on
     }

@@ -34,6 +34,7 @@ use crate::connect::{
 use crate::exit::Failure;
 use crate::guest::Guest;
 use crate::leaving::{Leaving, leaving};
+use crate::out::tell_line;
 use crate::services::{Pipelines, Service};
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is
@@ -381,12 +382,12 @@ impl Route {
             }
             // The farm answers the call itself in the same words.
             Ok(Err(why)) if why.is_expired() => (),
-            Ok(Err(why)) if tls::is_over(identity) => eprintln!(
+            Ok(Err(why)) if tls::is_over(identity) => tell_line!(
                 "the certificate has expired, and is not renewed: {why}\n  hint: unless you were \
                  denied, ask an admin for a token, and `stead login` again"
             ),
             Ok(Err(why)) => tracing::warn!(%why, "the certificate was not renewed"),
-            Err(_) if tls::is_over(identity) => eprintln!(
+            Err(_) if tls::is_over(identity) => tell_line!(
                 "the certificate has expired, and no coordinator renews it\n  hint: if the farm has a \
                  leader, it knows who signed this one no more: ask an admin for a token, and `stead login` again"
             ),

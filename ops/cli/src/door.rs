@@ -26,6 +26,7 @@ use crate::context;
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
+use crate::out::tell_line;
 use crate::signals::Signals;
 use crate::text::clean;
 
@@ -283,7 +284,7 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
     if let Some(mut fared) = door.fared() {
         while fared.changed().await.is_ok() {
             let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
-            eprintln!(
+            tell_line!(
                 "warning: something was not fetched or kept, and builds go on: {}",
                 clean(&why)
             );

@@ -213,6 +213,9 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         // A narrow screen cuts the end off.
         let (usual, own): (Vec<_>, Vec<_>) =
             labels.partition(|label| usual.iter().any(|it| it == label));
+        let is_ubuntu = |label: &&str| label.starts_with("ubuntu-");
+        let ubuntu = Vec::from_iter(usual.iter().any(is_ubuntu).then_some("ubuntu-*"));
+        let usual = Vec::from_iter(usual.into_iter().filter(|it| !is_ubuntu(it)));
         let has = |label| agent.labels.iter().any(|it| steading_model::plain_label(it) == label);
         let lacks = [(NO_NODE_LABEL, "(no node)"), (NO_BASH_LABEL, "(no bash)")].into_iter();
         let lacks = lacks.filter_map(|(label, words)| has(label).then_some(words)).collect();
@@ -229,7 +232,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
             kind(agent),
-            &[lacks, own, no_actions, usual].concat().join(","),
+            &[lacks, own, no_actions, ubuntu, usual].concat().join(","),
             &date(agent.registered_ms),
         ]));
     }

@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::curl;
 use crate::exit::Failure;
+use crate::out::tell_line;
 
 /// Says which farm is meant, and that it is entered so.
 pub const PIN: &str = "STEADING_PIN";
@@ -55,7 +56,7 @@ impl Guest {
         if held.1 <= Instant::now() {
             match exchange(&self.endpoints, self.pin).await {
                 Ok(new) => *held = new,
-                Err(why) => eprintln!("warning: no new certificate: {why:#}"),
+                Err(why) => tell_line!("warning: no new certificate: {why:#}"),
             }
         }
         Arc::clone(&held.0)

@@ -10,6 +10,7 @@ use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::given::duration_ms;
 use crate::out;
+use crate::out::tell_line;
 use crate::reach::{Reach, run_id};
 use crate::screen::plain;
 use crate::text::{clean, duration};
@@ -114,7 +115,7 @@ pub(crate) async fn search(
                     )
                     .into());
                 } else if lost {
-                    eprintln!("warning: {LOST}");
+                    tell_line!("warning: {LOST}");
                 }
                 if left == limit as usize {
                     eprintln!("no line has these whole words");

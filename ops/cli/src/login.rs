@@ -13,6 +13,7 @@ use crate::coordinators::{Coordinators, addresses};
 use crate::exit::Failure;
 use crate::guest::variable;
 use crate::out;
+use crate::out::tell_line;
 use crate::text::{count, quoted_path};
 
 /// Redeems the token, and writes a context file with all coordinators, those that were named first.
@@ -116,7 +117,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     if in_force.or_else(context::default_path).as_ref() != Some(&path) {
         eprintln!("now say\n  export STEADING_CONTEXT={}", quoted_path(&path));
     }
-    eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
+    tell_line!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
     Ok(())
 }
 

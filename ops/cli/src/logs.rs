@@ -322,9 +322,11 @@ impl Log<'_> {
 }
 
 fn names(job: &v1::Job, result: &JobResult) -> HashMap<u32, String> {
-    let steps = job.steps.iter().map(|step| (step.index, &step.name));
-    let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name)));
-    steps.map(|(index, name)| (index, clean(name).into_owned())).collect()
+    let steps = job.steps.iter().map(|step| (step.index, &step.name, false));
+    let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name, step.cached)));
+    // Its lines are those of the run that executed it.
+    let name = |name, cached| format!("{}{}", clean(name), if cached { " (cached)" } else { "" });
+    steps.map(|(index, it, cached)| (index, name(it, cached))).collect()
 }
 
 fn heading(stream: u32, names: &HashMap<u32, String>) -> String {

@@ -26,6 +26,12 @@ pub fn tell(lines: impl AsRef<str>) {
     eprint!("{}", folded(lines.as_ref(), columns(std::io::stderr())));
 }
 
+/// [`tell()`] of one line, which is written as for `eprintln!`.
+macro_rules! tell_line {
+    ($($words:tt)*) => { $crate::out::tell(format!($($words)*) + "\n") };
+}
+pub(crate) use tell_line;
+
 /// Writes an answer. A reader that went away, as `head` does, has read what it wanted.
 ///
 /// # Errors

@@ -19,6 +19,7 @@ use crate::find;
 use crate::follow::{self, Options, Over};
 use crate::host::{cores, images, labels};
 use crate::local::{self, AgentOptions, Farm};
+use crate::out::tell_line;
 use crate::part::names;
 use crate::played;
 use crate::played::Event;
@@ -208,7 +209,7 @@ fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<
         }
         (Ok(ended), Err(error)) => {
             // What the run came to is on the disk already.
-            eprintln!("warning: the run is over, but the farm did not stop well: {error:#}");
+            tell_line!("warning: the run is over, but the farm did not stop well: {error:#}");
             Ok(ended)
         }
         (outcome, _) => outcome,
@@ -252,7 +253,7 @@ async fn on_farm(
     let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
     if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {
         // Its steps take the branch's name for a version.
-        eprintln!("warning: it runs, though {}\n{hint}", clean(&why.to_string()));
+        tell_line!("warning: it runs, though {}\n{hint}", clean(&why.to_string()));
     }
     if let Some(why) = why_not.filter(|_| heeds_filters) {
         if !steading_pipeline::is_event(&request.event_name) {
@@ -262,11 +263,11 @@ async fn on_farm(
                 "`{said}` is no event; the pipeline runs on `{events}`"
             )));
         }
-        eprintln!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
+        tell_line!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
         if let Some(hint) = for_a_tag {
             eprintln!("{hint}");
         } else if let Some(others) = others() {
-            eprintln!("  hint: it would start {others}; name one to run it");
+            tell_line!("  hint: it would start {others}; name one to run it");
         }
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
@@ -280,7 +281,7 @@ async fn on_farm(
         && is_all_meant
         && let Some(others) = others()
     {
-        eprintln!("note: it would also start {others}; name one to run it");
+        tell_line!("note: it would also start {others}; name one to run it");
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
     // Without it, `stead retry` says to run the pipeline again.
@@ -292,7 +293,7 @@ async fn on_farm(
     screen.prose(&heading(id, &request, &source));
     match (is_first, screen.is_live()) {
         (true, true) => screen.prose(FIRST_CACHED),
-        (true, false) => eprintln!("note: {FIRST_CACHED}"),
+        (true, false) => tell_line!("note: {FIRST_CACHED}"),
         (false, _) => (),
     }
     let options = Options {

@@ -19,6 +19,7 @@ use crate::coordinators::takes_part;
 use crate::exit::{Ended, Failure};
 use crate::fleet;
 use crate::out;
+use crate::out::tell_line;
 use crate::pools;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration};
@@ -67,14 +68,14 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             // Runs are read from the object store. What is known of the farm is told without them, too.
             let look = tokio::time::timeout(LOOK_MAX, stuck(reach));
             let stuck = look.await.ok().and_then(Result::ok).unwrap_or_else(|| {
-                eprintln!("warning: the runs cannot be read, so that jobs which wait are not told");
+                tell_line!("warning: the runs cannot be read, so that jobs which wait are not told");
                 Vec::new()
             });
             let mut others = crate::events::problems(reach).await;
             match tokio::time::timeout(LOOK_MAX, crate::promotion::problems(reach)).await {
                 // An older farm has none.
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
-                Err(_) => eprintln!("warning: the environments were not read in time, so that stuck rollouts are not told"),
+                Err(_) => tell_line!("warning: the environments were not read in time, so that stuck rollouts are not told"),
             }
             let bridges = bridge::if_any(&reach.coordinators).await?;
             Ok((group, agents, pools, stuck, bridges, others))

@@ -24,6 +24,7 @@ use crate::exit::Failure;
 use crate::find::{self, Found};
 use crate::given::json_object;
 use crate::out;
+use crate::out::tell_line;
 use crate::pairs;
 use crate::part;
 use crate::played::{self, Event, Known};
@@ -247,7 +248,7 @@ impl Prepared {
         request.repository_digest =
             source.repository.map(|digest| digest.to_string()).unwrap_or_default();
         if let Some(why) = &source.without {
-            eprintln!("warning: jobs get no `.git`: {}", clean(why));
+            tell_line!("warning: jobs get no `.git`: {}", clean(why));
         }
         if source.left_out > 0 {
             let files = count(source.left_out as u64, "file");
@@ -331,7 +332,7 @@ pub(crate) async fn submit(
     match submitted.await {
         Ok(response) => {
             if !response.notice.is_empty() {
-                eprintln!("note: {}", clean(&response.notice));
+                tell_line!("note: {}", clean(&response.notice));
             }
             Ok(RunId::from_counter(response.run_id))
         }

@@ -20,6 +20,7 @@ use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::follow::{self, Options};
 use crate::out;
+use crate::out::tell_line;
 use crate::played;
 use crate::played::Event;
 use crate::projects::Wanted;
@@ -71,7 +72,7 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());
-        eprintln!("warning: {file} runs because it is submitted, though {}", clean(&why));
+        tell_line!("warning: {file} runs because it is submitted, though {}", clean(&why));
     }
     let trust_max = match args.trust {
         None => v1::Trust::Unspecified,
@@ -86,7 +87,7 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let id = tokio::select! {
         id = &mut submitted => id?,
         () = signals.next() => {
-            eprintln!("the run is cancelled once the farm has answered; once more to leave at once");
+            tell_line!("the run is cancelled once the farm has answered; once more to leave at once");
             let left = async {
                 tokio::select! {
                     () = signals.next() => (),

@@ -15,6 +15,7 @@ use crate::door;
 use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
+use crate::out::tell_line;
 use crate::text::{self, count, date, row};
 
 /// Makes, lists or revokes join tokens.
@@ -95,7 +96,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         TokenRole::Agent => {
             eprintln!("for jobs that use actions, add: --actions '*=https://github.com'")
         }
-        TokenRole::Coordinator => eprintln!("{}", args::ALIKE),
+        TokenRole::Coordinator => tell_line!("{}", args::ALIKE),
         TokenRole::Client | TokenRole::Admin => (),
     }
     if let Some(project) = &args.for_cache {
@@ -171,7 +172,7 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     denied.map_err(|status| refusal("deny the member", status))?;
     out::done(args.json, &subject, "denied", format!("{subject} is denied"))?;
     if subject.starts_with("serial:") {
-        eprintln!(
+        tell_line!(
             "hint: that keeps this certificate out, and not the key that it is of: who has an older \
              copy gets in with that. To keep the key out, deny the member by its name"
         );

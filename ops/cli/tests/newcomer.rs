@@ -117,7 +117,7 @@ jobs:
     runs-on: host
     steps:
       - uses: actions/checkout@v6
-      - {name: Copy, run: cp src/a.c out, x-steading: {cache: {inputs: [src], outputs: [out]}}}
+      - {name: Copy, run: cp -v src/a.c out, x-steading: {cache: {inputs: [src], outputs: [out]}}}
       - {run: test -e Makefile, x-steading: {cache: {inputs: [src], outputs: ['?x']}}}
 ",
     );
@@ -128,6 +128,12 @@ jobs:
     place.run(&["run", "p.yml"]).ended(1).said(why);
     place.run(&["explain", "2"]).ended(0).said(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
+    // Since the run before, though that executed nothing of it.
+    place.write("src/a.c", "one");
+    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["logs"]).said("--- step 2 Copy (cached)");
+    place.write("src/b.c", "");
+    place.run(&["run", "p.yml"]).ended(1).said("because the input `src/b.c` changed");
 }
 
 #[test]

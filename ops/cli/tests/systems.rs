@@ -19,8 +19,9 @@ fn legs_of_other_systems_are_left_out_and_nothing_is_made_of_the_rest() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE);
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
-    let said = said.said("| tested on ubuntu-latest").said("--labels macos-latest");
-    assert_eq!(said.out.matches("--labels macos-latest").count(), 1, "one warning: {said}");
+    let said =
+        said.said("| tested on ubuntu-latest").said("`macos-latest`, which this machine is not");
+    assert_eq!(said.out.matches("`macos-latest`, which").count(), 1, "one warning: {said}");
     assert!(!said.out.contains("tested on macos") && !said.out.contains("| released"), "{said}");
     let claimed = ["run", "p.yml", "--verbose", "--labels", "macos-latest,windows-latest"];
     place.run(&claimed).ended(0).said("| tested on macos-latest").said("| released");

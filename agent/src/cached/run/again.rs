@@ -1,10 +1,12 @@
 //! What is remembered of a step's last execution: why it is executed again, and whether that is worth a try.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use steading_base::{now_ms, off_thread};
 use steading_cas::Store;
 
+use super::super::key::Key;
 use super::super::last::Last;
 use super::super::why::Parts;
 use super::super::{CachedError, Request};
@@ -75,6 +77,15 @@ impl Step<'_, '_> {
         let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts(&request) };
         let name = name_of(&request, self.store);
         off_thread(move || parts.remember(platform.dir(), &name)).await;
+    }
+}
+
+/// A result of this machine is used: people count changes from their last run, not from the last one that executed. Blocks.
+pub(super) fn note_hit((request, key): (&Request, &Key), store: &Store, dir: &Path) {
+    let name = name_of(request, store);
+    let is_other = |last: Parts| last.unfit.is_none() && last.action != key.action.to_string();
+    if Parts::of_last(dir, &name).is_some_and(is_other) {
+        key.parts(request).remember(dir, &name);
     }
 }
 

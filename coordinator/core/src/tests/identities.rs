@@ -17,7 +17,7 @@ fn a_token_works_once_and_answers_the_same_key_again() {
         (4, "redeem t s k1 c", "! token is bound to another name"),
         (5, "redeem t x k1 a", "! token is not known"),
         (6, "redeem u s k1 a", "! token is not known"),
-        (900_000, "redeem t s k1 a", "! token is over"),
+        (900_000, "redeem t s k1 a", "! token has expired"),
     ]);
 }
 

@@ -11,6 +11,9 @@ use crate::job::OWN_LABELS;
 use crate::parse::meant_by;
 use crate::pipeline::Job;
 
+/// What the labels of GitHub's machines begin with that are not Linux.
+const OTHER_SYSTEMS: [&str; 2] = ["windows", "macos"];
+
 impl Planner<'_> {
     /// What to do on a person's machine with a job whose environment they have not named.
     pub(super) fn stranger(&self, name: &str) -> Option<Verdict> {
@@ -40,9 +43,14 @@ impl Planner<'_> {
             ));
         }
         let (named, given) = (missing.join("`, `"), missing.join(","));
-        Ok(Some(Verdict::LeaveOut(format!(
-            "{RUNS_ON} `{named}`, which this machine is not: `--labels {given}` runs it all the same"
-        ))))
+        // It would pass here for a system that it was not tried on.
+        let is_other =
+            |label: &&str| OTHER_SYSTEMS.iter().any(|it| label.to_lowercase().starts_with(it));
+        let hint = match missing.iter().any(is_other) {
+            true => String::new(),
+            false => format!(": `--labels {given}` runs it all the same"),
+        };
+        Ok(Some(Verdict::LeaveOut(format!("{RUNS_ON} `{named}`, which this machine is not{hint}"))))
     }
 
     /// For what needs this job, of whose legs some run here: the words with which it would not miss the others.
@@ -55,6 +63,6 @@ impl Planner<'_> {
         let words = Vec::from_iter(own.iter().map(|value| format!("--matrix {key}={value}")));
         let helps = !own.is_empty() && !others.is_empty() && self.submission.part.matrix.is_empty();
         (helps && need.condition.is_none())
-            .then(|| format!("; with `{}` its other legs are not missed", words.join(" ")))
+            .then(|| format!("; `{}` runs it behind the legs that can run here", words.join(" ")))
     }
 }

@@ -10,6 +10,7 @@ use steading_proto::v1::fleet_client::FleetClient;
 use crate::args::Farm;
 use crate::context;
 use crate::exit::Failure;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::services::Pipelines;
 use crate::text::{clean, count, date, row, since_ms};
@@ -77,13 +78,13 @@ pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
             if !args.json {
                 let (agent, since) = (clean(&agent), date(its.since_ms));
                 out::line(format_args!("what `{agent}` wrote since {since} UTC is no hit"))?;
-                eprintln!(
+                tell_line!(
                     "note: it still gets jobs and their secrets. If it is in other hands, `stead agent \
                      remove {agent}`, and replace the secrets of the runs below"
                 );
             }
             if fleet::all(&reach.coordinators).await?.0.iter().all(|it| it.name != agent) {
-                eprintln!(
+                tell_line!(
                     "warning: the farm knows no agent `{}`: `stead agents` lists them",
                     clean(&agent)
                 );

@@ -12,6 +12,7 @@ use super::{events, wait};
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::Failure;
 use crate::given::duration_ms;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, row, table_sparing};
 use crate::{offered, out};
@@ -101,7 +102,7 @@ pub(crate) async fn connect(
     };
     let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;
     if !added.hook_problem.is_empty() && added.hook_secret.is_empty() {
-        eprintln!(
+        tell_line!(
             "warning: the hook was not made: {}\n  hint: say this again later; until then the repository is polled",
             clean(&added.hook_problem)
         );

@@ -18,6 +18,7 @@ pub(crate) use notify::notify;
 
 use crate::args::Of;
 use crate::exit::{Ended, Failure};
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, date, row, table_sparing};
 use crate::{offered, out, pairs};
@@ -127,7 +128,7 @@ async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Fa
     let event = match tokio::time::timeout(QUIET_MAX, &mut waited).await {
         Ok(event) => event?,
         Err(_) => {
-            eprintln!(
+            tell_line!(
                 "event {number} waits, and goes on also if this is ended: `{}` says why",
                 list()
             );

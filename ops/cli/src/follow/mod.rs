@@ -25,6 +25,7 @@ use crate::exit::Failure;
 use crate::follow::ends::{Due, Ends};
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf};
 use crate::follow::last::last_lines;
+use crate::out::tell_line;
 use crate::screen::render::{
     STEPS_NAMED_MAX, agent_line, annotation_line, as_progress, cached_line, executed_again,
     failed_line, failed_step, is_among, job_hint, job_line, step_line,
@@ -147,7 +148,7 @@ pub(crate) async fn follow(
         match tokio::time::timeout(bound, list_artifacts(&follower.coordinators, run)).await {
             Ok(Ok(all)) => left.artifacts = Some(all.into_iter().map(|it| it.name).collect()),
             // How it ended is known, and counts for more.
-            Ok(Err(error)) if follower.options.json => eprintln!("warning: {error}"),
+            Ok(Err(error)) if follower.options.json => tell_line!("warning: {error}"),
             Ok(Err(_)) | Err(_) => (),
         }
     }

@@ -13,6 +13,7 @@ use crate::args::Farm;
 use crate::connect::in_doubt;
 use crate::exit::Failure;
 use crate::out;
+use crate::out::tell_line;
 use crate::text::{self, clean, row};
 
 #[derive(Args, Debug)]
@@ -83,7 +84,7 @@ fn publish(keys: &v1::Keys, dir: &Path, json: bool) -> Result<(), Failure> {
     publish_quietly(keys, dir)?;
     list(keys, json)?;
     let (dir, issuer) = (dir.display(), clean(&keys.issuer));
-    eprintln!("serve `{dir}/.well-known` as {issuer}/.well-known, with the type application/json");
+    tell_line!("serve `{dir}/.well-known` as {issuer}/.well-known, with the type application/json");
     Ok(())
 }
 

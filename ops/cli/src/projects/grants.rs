@@ -9,6 +9,7 @@ use super::args::{Grant, GrantVerb, Grantee, Right};
 use super::{print_table, right, rights, with_farm};
 use crate::exit::Failure;
 use crate::out;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, date, row, table};
 
@@ -107,7 +108,7 @@ fn tell(
     if gives && answer.name_is_new {
         let create =
             crate::offered::command(&format!("stead token create --role client --name {name}"));
-        eprintln!(
+        tell_line!(
             "note: nobody has joined as `{name}` yet, and from now on only a token for that name lets \
              somebody in: `{create}`"
         );

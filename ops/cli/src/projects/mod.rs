@@ -18,6 +18,7 @@ pub(crate) use values::{secret, variable};
 
 use crate::args::Coordinated;
 use crate::exit::{Ended, Failure};
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, full_ref, row, table};
 use crate::{events, out};
@@ -43,7 +44,7 @@ pub(crate) async fn project(
                 farm.ask("make the project", &request, ProjectsClient::open_project).await?;
             let done = set(farm, name.clone(), (known.repositories, settings), json).await;
             if done.is_err() && !known.configured {
-                eprintln!("note: the project `{name}` was made, and lacks these settings: say it again, or `stead project remove {name}`");
+                tell_line!("note: the project `{name}` was made, and lacks these settings: say it again, or `stead project remove {name}`");
             }
             done
         }

@@ -73,7 +73,7 @@ pub(crate) async fn open(
 pub fn may_be_mistyped(name: &str) {
     if name != "default" {
         crate::out::tell(crate::offered::within(&format!(
-            "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`\n"
+            "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name} --yes`\n"
         )));
     }
 }

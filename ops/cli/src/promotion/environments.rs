@@ -18,6 +18,7 @@ use super::{environments_of, print, request_number};
 use crate::args::Of;
 use crate::exit::Failure;
 use crate::out;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 
@@ -128,7 +129,7 @@ async fn apply(
         .flat_map(|it| it.after_ms.keys())
         .filter(|other| all.iter().all(|it| it.name != **other));
     unknown.for_each(|other| {
-        eprintln!("warning: nothing goes to `{name}` while there is no environment `{other}`")
+        tell_line!("warning: nothing goes to `{name}` while there is no environment `{other}`")
     });
     let done = match before.map(|it| it.revision) {
         None => "is made",

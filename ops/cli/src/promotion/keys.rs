@@ -6,6 +6,7 @@ use steading_proto::v1::promotion_client::PromotionClient;
 
 use crate::args::Farm;
 use crate::exit::Failure;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::date;
 use crate::{context, out};
@@ -24,7 +25,7 @@ pub(crate) async fn rotate_key(
     let farm = Reach::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
-    eprintln!(
+    tell_line!(
         "hand these out. `stead release get` signs with the new key, and `stead release attach` tells registries"
     );
     print(&all, json)
@@ -39,7 +40,7 @@ pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Fai
 fn print(all: &[v1::release_keys::Key], json: bool) -> Result<(), Failure> {
     for key in all.iter().rev() {
         match key.stolen_since_ms {
-            Some(ms) => eprintln!(
+            Some(ms) => tell_line!(
                 "left out: key {:.12}, which others may have had since {} UTC",
                 key.id,
                 date(ms)

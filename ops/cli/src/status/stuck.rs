@@ -6,6 +6,7 @@ use steading_model::RunId;
 use steading_proto::v1;
 
 use crate::exit::Failure;
+use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count};
 use crate::{explain, runs};
@@ -33,7 +34,7 @@ pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanatio
         }
     }
     if let left @ 1.. = open.count() {
-        eprintln!(
+        tell_line!(
             "warning: there was no time to look for jobs that no agent can take in {}",
             count(left as u64, "newer run")
         );
