@@ -70,8 +70,15 @@ pub(crate) fn beyond_path(program: &str) -> Option<PathBuf> {
 /// A script as its file holds it. GitHub's runner leaves SIGPIPE ignored in what it starts, so that
 /// `nm FILE | grep -q NAME` succeeds there with `pipefail`. The standard library puts the signal's default action back in
 /// every child, so a shell is told itself: within a line, for the numbers of lines to stay.
-/// It also ends at INT: else it goes on where its command has caught that, as if this had done its work.
 pub(crate) fn script_file(shell: &[String], script: &str) -> String {
+    with_traps(shell, script, &format!("trap '' PIPE; {ENDS_AT_INT}"))
+}
+
+/// Else a shell goes on where its command has caught INT, as if this had done its work.
+pub(crate) const ENDS_AT_INT: &str = "trap 'exit 130' INT; ";
+
+/// The script with these before its first line, if it is one of `bash` or `sh`.
+pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String {
     let [before @ .., file] = shell else { return script.to_owned() };
     // After `-c`, or another file, it may be for any program.
     let is_option = |pair: &[String]| match pair[1].strip_prefix(['-', '+']) {
@@ -84,9 +91,7 @@ pub(crate) fn script_file(shell: &[String], script: &str) -> String {
     // The file may still be executed by itself.
     let first = if script.starts_with("#!") { script.split_inclusive('\n').next() } else { None };
     let (first, rest) = script.split_at(first.map_or(0, str::len));
-    let traps =
-        if reads_it && !rest.is_empty() { "trap '' PIPE; trap 'exit 130' INT; " } else { "" };
-    format!("{first}{traps}{rest}")
+    format!("{first}{}{rest}", if reads_it && !rest.is_empty() { traps } else { "" })
 }
 
 /// What a job left running. Processes are `pid (NUMBER) (NAME)`, as GitHub's runner tells them.

@@ -171,7 +171,7 @@ fn assemble(
         secrets: secrets.into_iter().collect(),
         spec: if inline { spec } else { Bytes::new() },
         run_attempt: run.retries + 1,
-        retried_by: run.retried_by.as_ref().map(ToString::to_string).unwrap_or_default(),
+        retried_by: run.retried_by.as_ref().map_or("", |it| state.actor_of(it)).to_owned(),
         waited: String::new(),
     })
 }

@@ -222,11 +222,12 @@ pub(super) fn as_written(
 async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
     let Work { state, host, .. } = &work;
     let name = state.workspace.own_file(&format!("script{}", script.shell.extension));
-    let mut text = script.shell.script(&script.text);
+    let (shell, text) = (&script.shell.template, script.shell.script(&script.text));
     // An engine starts its processes anew, and the runners of other forges ignore no signal.
-    if host.containers.steps.is_none() && state.spec.hired.is_none() {
-        text = crate::process::script_file(&script.shell.template, &text);
-    }
+    let text = match host.containers.steps.is_none() && state.spec.hired.is_none() {
+        true => crate::process::script_file(shell, &text),
+        false => crate::process::with_traps(shell, &text, crate::process::ENDS_AT_INT),
+    };
     let file = state
         .workspace
         .put_shared(&name, text.as_bytes(), false)

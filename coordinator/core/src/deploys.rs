@@ -260,9 +260,11 @@ pub struct Stay {
     pub returned: bool,
     /// The job that deployed it was of the release's own commit.
     pub by_its_own: bool,
+    /// When the run that deployed it began, or was retried; not noted before the eleventh feature level.
+    pub asked: Option<Timestamp>,
 }
 
-record! { Stay { release, digest, handle, since, request, trusted, one_way, returned, by_its_own } }
+record! { Stay { release, digest, handle, since, request, trusted, one_way, returned, by_its_own, asked } }
 
 /// From one release to another.
 #[derive(Clone, Debug, PartialEq, Eq)]

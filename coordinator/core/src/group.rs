@@ -167,7 +167,9 @@ impl State {
                 && self.is_at(LEVEL_ELEVENTH)
                 && matches!(it, Member::Run { run } if self.has_paused(run))
         };
-        let stays = |it| queue_all || self.keeps_its_place(it) || has_begun(it);
+        let stays = |it| {
+            queue_all || self.keeps_its_place(it) || has_begun(it) || self.take_turns(member, it)
+        };
         let replaced: Vec<Member> = row.pending.extract_if(.., |it| !stays(*it)).collect();
         if row.pending.len() >= GROUP_PENDING_MAX {
             let why = format!("{GROUP_PENDING_MAX} others wait for concurrency group `{}`", key.1);
@@ -181,7 +183,7 @@ impl State {
         let holder = row.holder;
         self.groups.put(&key, row);
         self.ask_for_way(turn, member);
-        if cancel && !self.keeps_its_place(holder) {
+        if cancel && !self.keeps_its_place(holder) && !self.take_turns(member, holder) {
             let why = format!("{member} cancels what goes on in concurrency group `{}`", key.1);
             self.cancel_member(turn, holder, &why);
         }
@@ -196,6 +198,18 @@ impl State {
         let is_cancelled = |run| self.run(run).is_some_and(|it| it.cancel.is_some());
         let cleans_up = matches!(member, Member::Run { run } if is_cancelled(run));
         cleans_up && self.is_waiting(member) || self.goes_back(member)
+    }
+
+    /// Whether they are legs that go one by one: the later is not there yet, and so displaces nothing.
+    pub(crate) fn take_turns(&self, one: Member, other: Member) -> bool {
+        let matrix = |member| match member {
+            Member::Job { job } => {
+                let job = self.job(job).filter(|it| it.definition.max_parallel == 1)?;
+                Some((job.run, &job.definition.key))
+            }
+            Member::Run { .. } => None,
+        };
+        self.is_at(LEVEL_ELEVENTH) && matrix(one).is_some_and(|it| Some(it) == matrix(other))
     }
 
     /// A rollback stands in line behind other rollbacks alone.

@@ -185,7 +185,7 @@ impl State {
                     Member::Job { job } => self.deploy(job).is_some(),
                 };
                 let came_back = deploys(ahead) || deploys(member) || self.goes_back(*ahead);
-                ensure(queues || came_back, || {
+                ensure(queues || came_back || self.take_turns(*ahead, *member), || {
                     format!("{member} stands behind others for `{name}`")
                 })?;
             }

@@ -249,7 +249,7 @@ impl Pipelines for PipelinesService {
         };
         let first = &row.definition.request;
         let by = Some(&request.principal).filter(|it| **it != first.principal);
-        let next = (row.retries + 2, by.map(|it| it.as_str()));
+        let next = (row.retries + 2, by.map(|it| state.actor_of(it)));
         let concurrency = (state.feature_level() >= LEVEL_ELEVENTH)
             .then(|| planner::run_concurrency(&parsed, &first.id, next))
             .transpose()

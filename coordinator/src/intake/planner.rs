@@ -249,7 +249,7 @@ fn plan_run(
         let skipped = skipped.map(|it| &*it.message);
         Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
     }));
-    let retried_by = run.retried_by.as_ref().map(|it| it.as_str());
+    let retried_by = run.retried_by.as_ref().map(|it| state.actor_of(it));
     let submission = steading_pipeline::Submission {
         run: Some(RunName {
             queued: &queued,

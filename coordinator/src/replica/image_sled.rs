@@ -48,13 +48,18 @@ struct Open {
 }
 
 impl SledStore {
+    /// It shows no rows, whatever is in `dir`.
+    pub(super) const fn unopened(dir: PathBuf) -> Self {
+        Self { open: None, dir }
+    }
+
     /// Opens what is in `dir`, or sets it aside and begins empty.
     ///
     /// # Errors
     ///
     /// [`ImageError::Store`] if what is there cannot even be set aside.
     pub fn open(dir: PathBuf) -> Result<Self, ImageError> {
-        let mut store = Self { open: None, dir };
+        let mut store = Self::unopened(dir);
         if store.dir.exists() {
             wait_until_unlocked(&store.dir.join(DATA_FILE));
             match open(&store.dir) {

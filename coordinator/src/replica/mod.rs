@@ -224,13 +224,11 @@ impl Replica {
     pub fn start(options: Options) -> Result<Started, StartError> {
         let lock = DirLock::take(&options.dir)?;
         let image = options.dir.join("image");
-        if !options.keeps_image {
-            // That of an earlier version. It would be opened at each start, and grow ever older.
-            steading_base::if_there(std::fs::remove_dir_all(&image))
-                .map_err(open::io_error(&image))?;
-        }
-        let store = SledStore::open(image.clone())
-            .map_err(|source| StartError::Image { path: image, source })?;
+        let store = match options.keeps_image {
+            true => SledStore::open(image.clone())
+                .map_err(|source| StartError::Image { path: image.clone(), source })?,
+            false => SledStore::unopened(image.clone()),
+        };
         let place = open::Place {
             vfs: Arc::new(vfs::RealFs),
             dir: options.dir.clone(),
@@ -245,6 +243,11 @@ impl Replica {
         let open::Opened { mut node, keeper, identity } = opened;
         node.set_known_level(options.feature_level)?;
         node.set_keeps_image(options.keeps_image);
+        if !options.keeps_image {
+            // That of an earlier version, once it is known that a start does without it.
+            steading_base::if_there(std::fs::remove_dir_all(&image))
+                .map_err(open::io_error(&image))?;
+        }
         let names = Names { joined: identity.names(), snapshots: keeper.snapshots.clone() };
 
         let (input, inputs) = sync_channel(QUEUE_MAX);

@@ -14,7 +14,6 @@ use crate::args;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::guest::{Guest, PIN, variable};
-use crate::states::state_above;
 use crate::text::quoted_path;
 
 /// Names the coordinators.
@@ -115,14 +114,7 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
 ///
 /// [`Failure::Usage`] where it cannot be used any more.
 pub fn of_login() -> Result<Option<Named>, Failure> {
-    let mut farm = default_path().filter(|it| it.exists()).map(|it| load(&it)).transpose()?;
-    // Where `stead run` has no state, nothing else can be meant.
-    if let Some(farm) = &mut farm
-        && std::env::current_dir().is_ok_and(|here| state_above(&here).is_none())
-    {
-        farm.arguments.clear();
-    }
-    Ok(farm)
+    default_path().filter(|path| path.exists()).map(|path| load(&path)).transpose()
 }
 
 /// Whether a verb that names no farm may ask one.

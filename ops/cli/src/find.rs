@@ -1,6 +1,5 @@
 //! Which pipeline is meant, and which tree is its source.
 
-use crate::out::tell_line;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -175,7 +174,7 @@ pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     if path.with_extension("yaml").exists() {
         static TOLD: std::sync::Once = std::sync::Once::new();
         TOLD.call_once(|| {
-            tell_line!("warning: `overlay.yaml` is not read: name it `{OVERLAY_FILE}`")
+            eprintln!("warning: `overlay.yaml` is not read: name it `{OVERLAY_FILE}`")
         });
     }
     if path.exists() { read(&path).map(Some) } else { Ok(None) }

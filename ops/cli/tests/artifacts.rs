@@ -175,8 +175,8 @@ jobs:
 fn what_an_earlier_attempt_has_merged_gives_way_to_what_is_new() {
     let place = Place::empty();
     let steps = [
-        "run: echo $GITHUB_RUN_ATTEMPT >f",
-        "{uses: actions/upload-artifact@v4, with: {name: coverage, path: f}}",
+        "run: echo $GITHUB_RUN_ATTEMPT | tee f f$GITHUB_RUN_ATTEMPT",
+        "{uses: actions/upload-artifact@v4, with: {name: coverage, path: 'f*'}}",
         "uses: actions/upload-artifact/merge@v4",
         "run: test $GITHUB_RUN_ATTEMPT = 2",
     ];
@@ -186,4 +186,5 @@ fn what_an_earlier_attempt_has_merged_gives_way_to_what_is_new() {
     place.run(&["retry"]).ended(0);
     let merged = std::fs::read_to_string(place.path().join("out/merged-artifacts/f"));
     assert_eq!(merged.unwrap(), "2\n");
+    place.run(&["artifacts", "list"]).said("merged-artifacts  2 ");
 }

@@ -52,7 +52,7 @@ fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
         .said("`release` does not run: `test` is left out");
     assert_eq!(place.run(&["runs", "-n", "1", "--json"]).json()["state"], "failure");
     let offered = "--matrix os=ubuntu-latest";
-    place.run(&["run", "p.yml"]).ended(0).said(&format!("with `{offered}` its other legs"));
+    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` runs it behind"));
     let words = Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(offered.split(' ')));
     place.run(&words).ended(0).said("| released");
     place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");

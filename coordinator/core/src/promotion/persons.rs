@@ -34,6 +34,14 @@ impl State {
         self.holder_of(&alias_of(by))
     }
 
+    /// What workflows call the holder of this certificate: by their person's login at a forge, as events do, else by its name.
+    pub fn actor_of<'a>(&'a self, by: &'a Principal) -> &'a str {
+        let person = self.person_of(by).and_then(|name| self.persons.get(&name.to_owned()));
+        let login =
+            person.and_then(|it| it.aliases.keys().find_map(|it| it.strip_prefix("forge:")));
+        login.unwrap_or_else(|| by.as_str().strip_prefix("admin:").unwrap_or(by.as_str()))
+    }
+
     pub(crate) fn holder_of(&self, alias: &str) -> Option<&str> {
         self.persons().find(|it| it.1.aliases.contains_key(alias)).map(|it| it.0)
     }

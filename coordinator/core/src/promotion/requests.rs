@@ -396,9 +396,8 @@ impl State {
             .group_of(member)
             .is_none_or(|(key, _)| self.group(&key).is_some_and(|it| it.holder == member));
         let is_ready = has_group && self.run(run).is_some_and(Run::is_started);
-        if let Some(why) =
-            self.overtaken(project, &request).or_else(|| self.passed_by_run(&request))
-        {
+        let passed = || is_ready.then(|| self.passed_by_run(&request)).flatten();
+        if let Some(why) = self.overtaken(project, &request).or_else(passed) {
             return self.cancel_job(turn, id, &why);
         }
         let supersedes = request.order.as_ref().is_some_and(|it| it.supersede);
@@ -407,6 +406,7 @@ impl State {
             is_new
                 && is_ready
                 && request.is_return()
+                && !supersedes
                 && !it.is_return()
                 && it.stage == RequestStage::Cleared
         };

@@ -1,10 +1,10 @@
 //! Requests that want the same place: what is older never goes live after what is newer, unless somebody asks for that.
 
-use steading_model::{JobId, ProjectId};
+use steading_model::{JobId, ProjectId, Timestamp};
 
 use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay, TargetKey};
 use crate::level::LEVEL_ELEVENTH;
-use crate::rows::{Job, Member, Run};
+use crate::rows::{GroupKey, Job, Member, Run};
 use crate::state::{State, Turn};
 
 impl State {
@@ -43,9 +43,11 @@ impl State {
         }
         let live = history.last();
         // Other jobs of its run may have come first.
-        let asked = begun.filter(|_| self.is_at(LEVEL_ELEVENTH));
-        let asked = asked.map_or(request.ballot.opened, |it| it.retried.unwrap_or(it.created));
-        let came_after = |it: &Stay| it.since > asked || it.request > request.ballot.number;
+        let came_after = |it: &Stay| {
+            it.since > request.ballot.opened
+                || it.request > request.ballot.number
+                || begun.is_some_and(|run| it.asked > run.retried.or(Some(run.created)))
+        };
         if let Some(live) = live.filter(|it| is_later(it.release) && (is_own || came_after(it))) {
             return Some(format!(
                 "a newer release is live there, by request-{}: `stead promote` asks for an older one",
@@ -61,50 +63,64 @@ impl State {
         Some(format!("request-{}, of a newer release, took its place in line", newer.ballot.number))
     }
 
-    /// The same for a job without a release, whose run has given its concurrency group back meanwhile: on GitHub no later one could have passed it.
+    /// The same for a job without a release, whose run has given its concurrency group back meanwhile: on GitHub no later one could
+    /// have passed it. Where all stay in line, or somebody has ordered it, each run may be for something else.
     pub(super) fn passed_by_run(&self, request: &DeployRequest) -> Option<String> {
         let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
         let goes_there = |job: &Job| {
             self.deploy(job.id).map(|it| &it.definition).is_some_and(|it| {
-                it.environment == request.environment && it.release.is_empty() && !it.is_beside
+                it.environment == request.environment
+                    && it.release.is_empty()
+                    && it.order.is_none()
+                    && !it.is_beside
             })
         };
-        let group = |run| self.group_of(Member::Run { run }).map(|it| it.0);
-        let is_first = self.run(job.run).is_some_and(|it| it.retries == 0);
-        let own = group(job.run).filter(|_| is_first && goes_there(job))?;
-        let mut later = self.runs_newest_first().map(|it| it.id).take_while(|it| *it > job.run);
-        let run = later.find(|run| {
-            self.legs_of(*run, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
-                && group(*run).as_ref() == Some(&own)
+        let group = |run| self.group_of(Member::Run { run }).filter(|it| !it.1.queue_all);
+        let own = self.run(job.run).filter(|it| it.retries == 0 && goes_there(job))?;
+        let (key, _) = group(own.id)?;
+        let later = self.runs_newest_first().take_while(|it| it.id > own.id);
+        let run = later.filter(|it| it.definition.file == own.definition.file).find(|run| {
+            self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
+                && group(run.id).is_some_and(|it| it.0 == key)
         })?;
         Some(format!(
-            "{run}, later in its concurrency group, has deployed there: `stead retry` asks anew"
+            "{}, later in its concurrency group, has deployed there: `stead retry` asks anew",
+            run.id
         ))
     }
 
-    /// Where all stay in line for a concurrency group, they go in its order: one that asks counts, though it holds nothing.
+    /// Where all stay in line for a concurrency group, they go in its order: one that waits for people, or has come back behind, counts
+    /// though it holds nothing. Not one whose release may never be taken; and not for a run with a lock, which cannot give way.
     pub(super) fn ahead_in_queue(
         &self,
+        now: Timestamp,
         project: ProjectId,
         request: &DeployRequest,
     ) -> Option<String> {
-        let members = |job: &Job| [Member::Job { job: job.id }, Member::Run { run: job.run }];
         let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
-        let queues =
-            members(job).map(|it| self.group_of(it).filter(|it| it.1.queue_all).map(|it| it.0));
-        let earlier = self.deploy_requests(project).map(|it| it.1);
-        let earlier = earlier
-            .take_while(|it| it.ballot.number < request.ballot.number && queues != [None, None]);
-        let mut asking = earlier
-            .filter(|it| it.stage == RequestStage::Asks && it.environment == request.environment);
-        asking.find_map(|it| {
-            let other = self.job(it.job).filter(|it| it.run != job.run)?;
-            let mut groups = members(other).into_iter().filter_map(|it| Some(self.group_of(it)?.0));
-            let (_, group) = groups.find(|it| queues.iter().flatten().any(|own| own == it))?;
-            Some(format!(
-                "request-{} comes first, in concurrency group `{group}`",
-                it.ballot.number
-            ))
+        let queue = |member| self.group_of(member).filter(|it| it.1.queue_all).map(|it| it.0);
+        let (of_job, of_run) =
+            (queue(Member::Job { job: job.id }), queue(Member::Run { run: job.run }));
+        if of_job.is_none() && of_run.is_none() || self.locks_held(job.run).next().is_some() {
+            return None;
+        }
+        let all = self.deploy_requests(project).map(|it| it.1);
+        let earlier = all.take_while(|it| it.ballot.number < request.ballot.number);
+        earlier.filter(|it| it.environment == request.environment).find_map(|it| {
+            let run = self.run_of(it.job).filter(|it| it.id != job.run)?;
+            let asks = it.stage == RequestStage::Asks;
+            let is_in =
+                |member, key: &GroupKey| self.group_of(member).is_some_and(|it| it.0 == *key);
+            let by_job =
+                of_job.as_ref().filter(|key| asks && is_in(Member::Job { job: it.job }, key));
+            let (_, group) = by_job.or(of_run.as_ref().filter(|key| {
+                run.id < job.run
+                    && (asks || !run.is_started())
+                    && is_in(Member::Run { run: run.id }, key)
+            }))?;
+            let number = it.ballot.number;
+            self.takes_release(now, project, it)
+                .then(|| format!("request-{number} comes first, in concurrency group `{group}`"))
         })
     }
 
@@ -233,9 +249,8 @@ impl State {
         };
         let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
         let is_passed = |it: &&DeployRequest| {
-            let stands_behind =
-                it.stage == RequestStage::Met && !is_started(it) && is_started(request);
-            (it.stage == RequestStage::Asks || stands_behind)
+            let stands_behind = !is_started(it) && is_started(request);
+            it.stage <= RequestStage::Met
                 && it.order.is_none()
                 && it.environment == request.environment
                 && place(it).is_some_and(|other| {
@@ -243,6 +258,8 @@ impl State {
                         && other.2 == name
                         && other.1.iter().any(|it| it.is_some() && groups.contains(it))
                 })
+                && (stands_behind
+                    || it.stage == RequestStage::Asks && !self.is_next_leg(turn.now, project, it))
         };
         for job in Vec::from_iter(
             self.deploy_requests(project).map(|it| it.1).filter(is_passed).map(|it| it.job),

@@ -405,11 +405,13 @@ impl State {
 
     fn stay_of(&self, project: ProjectId, request: &DeployRequest) -> Stay {
         let run = self.run_of(request.job);
+        let asked = run.filter(|_| self.is_at(LEVEL_ELEVENTH));
         Stay {
             release: request.release,
             digest: self.subject_of(project, request).to_owned(),
             request: request.ballot.number,
             trusted: run.is_some_and(|it| it.definition.trust() == Trust::Trusted),
+            asked: asked.map(|it| it.retried.unwrap_or(it.created)),
             // Going back to it changes no schema.
             one_way: !request.is_return()
                 && self.deploy(request.job).is_some_and(|it| it.definition.one_way),

@@ -85,7 +85,7 @@ impl State {
         let mut lacks = self.lacks_of_release(now, &case);
         lacks.extend(self.lack_of_turn(&case));
         if request.emergency.is_none() {
-            lacks.extend(self.ahead_in_queue(project, request));
+            lacks.extend(self.ahead_in_queue(now, project, request));
             lacks.extend(self.lacks_of_people(now, &case));
         }
         if lacks.is_empty() { Ok(()) } else { Err(Unmet::NotYet(lacks)) }
@@ -201,6 +201,34 @@ impl State {
             )),
             false => Ok(()),
         }
+    }
+
+    /// Whether its release lacks nothing.
+    pub(super) fn takes_release(
+        &self,
+        now: Timestamp,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> bool {
+        self.case(project, request).is_some_and(|it| self.lacks_of_release(now, &it).is_empty())
+    }
+
+    /// Whether it waits for nothing but its turn, behind a leg that is on its way.
+    pub(super) fn is_next_leg(
+        &self,
+        now: Timestamp,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> bool {
+        let case = self.case(project, request).filter(|_| self.is_at(LEVEL_ELEVENTH));
+        let (Some(turn), Some(job)) =
+            (case.and_then(|it| self.lack_of_turn(&it)), self.job(request.job))
+        else {
+            return false;
+        };
+        let first = self.legs_of(job.run, &job.definition.key).find_map(|it| self.stage_of(it.id));
+        first > Some(RequestStage::Asks)
+            && self.judge(now, project, request) == Err(Unmet::NotYet(vec![turn]))
     }
 
     fn case<'a>(&'a self, project: ProjectId, request: &'a DeployRequest) -> Option<Case<'a>> {

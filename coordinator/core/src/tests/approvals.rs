@@ -318,3 +318,14 @@ fn legs_that_go_one_by_one_do_not_pass_one_that_asks() {
          2s show place agent-1       -> job-1 agent-1",
     );
 }
+
+#[test]
+fn workflows_know_a_certificate_by_its_persons_login_or_else_by_its_bare_name() {
+    let mut stage = farm();
+    stage.tell("0s person eve cert:admin:eve+forge:eve-l");
+    for (by, want) in
+        [("admin:eve", "eve-l"), ("eve", "eve"), ("admin:root", "root"), ("ada", "ada")]
+    {
+        assert_eq!(stage.state.actor_of(&by.parse().unwrap()), want);
+    }
+}

@@ -81,7 +81,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (10, "d2041893"),
+        (11, "5e06b04a"),
         "rows are others: that takes a new level; {unless}"
     );
 }

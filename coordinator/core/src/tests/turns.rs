@@ -1,4 +1,4 @@
-//! In which order deploys go, and what a rollback passes. Each story went otherwise before the eleventh feature level.
+//! In which order deploys go, and what a rollback passes.
 
 use super::approvals::farm;
 use super::rollouts::{live, released, roll, way_back};
@@ -47,6 +47,86 @@ fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_r
          4s admit R6 ship(to=staging,digest=b,order=ci) {BY_CI}
          4s show queue      -> job-7",
         live("2s", 5, "digest=c,order=ci"),
+    ));
+}
+
+#[test]
+fn but_not_to_one_that_was_asked_for_before_it() {
+    released().tell(&format!(
+        "{}
+         2s admit R5 check(needed) more {BY_CI}
+         2s assign job-5 agent-1
+         3s phase L4 2 live
+         3s complete L4 success
+         4s complete L5 success
+         4s extend run-5 seen=1 ship(to=staging,digest=b,order=ci)
+         4s show queue  -> job-6",
+        roll("1s", 4, "digest=c,order=ci", "checking"),
+    ));
+}
+
+#[test]
+fn a_leg_that_is_next_is_not_passed_by_a_run_that_waits_for_its_group() {
+    farm().tell(&format!(
+        "0s environment staging \n 0s environment production
+         1s admit R1 ship/0(to=staging,max=1) ship/1(to=production,max=1) {BY_CI} group=g
+         1s assign job-1 agent-1
+         2s admit R2 other(to=production) {BY_CI} group=g
+         3s complete L1 success
+         3s show queue  -> job-2"
+    ));
+}
+
+#[test]
+fn legs_that_go_one_by_one_do_not_displace_each_other_in_their_group() {
+    for flag in ["", ",cancels"] {
+        let leg = |at| format!("a/{at}(max=1,group=g{flag})");
+        farm().tell(&format!(
+            "1s admit R1 {} {} {} {BY_CI}
+             1s assign job-1 agent-1
+             2s complete L1 success
+             2s show queue  -> job-2",
+            leg(0),
+            leg(1),
+            leg(2),
+        ));
+    }
+}
+
+#[test]
+fn a_queue_waits_for_a_run_that_came_back_behind_and_not_for_a_release_that_is_not_taken() {
+    farm().tell(&format!(
+        "0s environment production approvals=1 of=ada
+         1s admit R1 ship(to=production) {BY_CI} group=g queues
+         2s admit R2 build ship(to=production) {BY_CI} group=g queues
+         2s assign job-2 agent-1
+         3s approve 1 by=ada
+         4s approve 2 by=ada
+         4s show queue  ->
+         5s complete L1 success
+         5s show queue  -> job-1
+         5s assign job-1 agent-1
+         6s complete L2 success
+         6s show queue  -> job-3"
+    ));
+    released().tell(&format!(
+        "{}
+         1h admit P1 ship(to=production,digest=a) {BY_CI} group=g queues
+         1h admit P2 ship(to=production,digest=b) {BY_CI} group=g queues
+         1h show queue  -> job-6",
+        live("1s", 4, "digest=b"),
+    ));
+}
+
+#[test]
+fn nor_does_a_run_wait_in_it_that_cannot_give_its_group_back() {
+    farm().tell(&format!(
+        "0s environment production approvals=1 of=ada
+         1s admit R1 ship(to=production) {BY_CI} group=g queues
+         2s admit R2 c:(group=h,fast,needed) more {BY_CI} group=g queues
+         2s extend run-2 r=0 seen=1 c:ship(to=production)
+         3s approve 2 by=ada
+         3s show queue  -> job-3"
     ));
 }
 
@@ -123,6 +203,11 @@ fn a_rollback_passes_what_has_not_begun() {
          5s complete L6 success
          5s show live staging  -> a b(returned) a
          5s show queue  -> job-6"
+    ));
+    two_live().tell(&format!(
+        "3s admit R6 ship(to=staging,digest=c) {BY_CI}
+         4s admit R7 ship(to=staging,digest=a,back=ci,supersede) {BY_CI}
+         4s show job-6  -> cancelled cancelled"
     ));
     two_live().tell(&format!(
         "3s admit R6 build {BY_CI} group=g queues

@@ -79,19 +79,32 @@ pub(super) fn plan_call<'a>(
             legs.push(None);
             continue;
         }
+        let deploys = callee.pipeline.jobs.iter().any(|it| it.environment.is_some());
+        // Where legs take turns, production does not follow a staging that did not take place.
+        let stops_next = |one: &JobResult| {
+            one.conclusion == Conclusion::Cancelled
+                && (deploys || one.is_withheld)
+                && spread.max_parallel > 0
+        };
         let planned = match plan_callee(callee, job, (halt, stops), so_far, jobs) {
             Ok(planned) => planned,
             Err(ended) => {
                 complete &= ended.is_some();
                 running += u32::from(ended.is_none());
-                legs.push(ended.map(JobResult::bare));
+                let result = ended.map(|it| JobResult {
+                    is_withheld: deploys && it == Conclusion::Cancelled,
+                    ..JobResult::bare(it)
+                });
+                failures += usize::from(result.as_ref().is_some_and(stops_next) && !has_failed);
+                legs.push(result);
                 continue;
             }
         };
         complete &= planned.complete;
         let result = planned.results.conclusion().map(|conclusion| {
             let is_in_part = planned.results.is_in_part();
-            let is_withheld = conclusion == Conclusion::Cancelled && planned.results.is_withheld();
+            let is_withheld = conclusion == Conclusion::Cancelled
+                && (planned.results.is_withheld() || deploys && callee.halt() == Halt::Lost);
             match callee.outputs(&planned.results) {
                 Ok(outputs) => JobResult { conclusion, outputs, is_in_part, is_withheld },
                 Err(_) if is_in_part || !needed || conclusion == Conclusion::Failure => {
@@ -107,10 +120,9 @@ pub(super) fn plan_call<'a>(
             }
         });
         running += u32::from(result.is_none());
-        // Where legs take turns, production does not follow a staging that was withheld.
-        let fails = result.as_ref().is_some_and(|one| {
-            one.conclusion == Conclusion::Failure || one.is_withheld && spread.max_parallel > 0
-        });
+        let fails = result
+            .as_ref()
+            .is_some_and(|one| one.conclusion == Conclusion::Failure || stops_next(one));
         failures += usize::from(fails && !has_failed);
         legs.push(result);
     }

@@ -42,6 +42,10 @@ pub(super) fn refusal(
             Some(Verdict::Stop("the run is cancelled".to_owned()))
         }
         Ok(false) => Some(skipped(planner, results, (job, condition), contexts, &ancestors)),
+        Ok(true) if results.is_behind_withheld(job) && !outlives_cancel(results, job, contexts) => {
+            let why = "a job with an environment before it was cancelled, and its `if` would be false in a cancelled run";
+            Some(Verdict::Skip(why.to_owned()))
+        }
         Ok(true) => {
             // Nothing was cancelled that `cancelled()` would have to undo: so both must hold.
             let tidies = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);

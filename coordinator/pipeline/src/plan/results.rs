@@ -20,8 +20,8 @@ pub(super) struct JobResult {
     pub(super) outputs: BTreeMap<String, String>,
     /// A leg of it was left out, or a job that it calls.
     pub(super) is_in_part: bool,
-    /// It is cancelled, and so is a leg of it with an environment, or such a job that it calls, and not for its time. To what comes
-    /// behind it that is a cancel of the run: else `!cancelled() && !failure()` would go on without the approval.
+    /// It is cancelled, and so is a leg of it with an environment, or such a job that it calls, and not for its time. What comes
+    /// behind it runs only if it would in a cancelled run, too: else `!cancelled() && !failure()` would go on without the approval.
     pub(super) is_withheld: bool,
 }
 
@@ -121,6 +121,11 @@ impl<'a> Results<'a> {
     /// Whether anything of the pipeline [is withheld](JobResult::is_withheld).
     pub(super) fn is_withheld(&self) -> bool {
         self.ended.values().any(|it| it.is_withheld)
+    }
+
+    /// Whether the job needs such a one, directly or not.
+    pub(super) fn is_behind_withheld(&self, job: &Job) -> bool {
+        self.upstream(job).withheld
     }
 
     /// One that the job needs, directly or not, and that was left out.
@@ -352,7 +357,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
 
 impl World for Ancestors<'_, '_> {
     fn status(&self) -> Status {
-        if self.cancelled || self.results.upstream(self.job).withheld {
+        if self.cancelled {
             Status::Cancelled
         } else if self.failure(&[]) {
             Status::Failure

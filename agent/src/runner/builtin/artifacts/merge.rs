@@ -16,8 +16,11 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     let hidden = switch(with, "include-hidden-files", false)?;
     let removes = switch(with, "delete-merged", false)?;
     let mut found = matching(state, text, list(state, host).await?).await?;
-    // What an earlier attempt has merged is older than the others.
+    // What an earlier attempt has merged counts only where its parts may be gone, and is older than those that are there.
     found.sort_by_key(|artifact| artifact.name != name);
+    if !removes && found.len() > 1 {
+        found.retain(|artifact| artifact.name != name);
+    }
     if found.is_empty() {
         return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
     }

@@ -260,6 +260,7 @@ fn stay(f: &mut Fill) -> Stay {
         one_way,
         returned,
         by_its_own,
+        asked: f.since(17, |f| Some(time(f))),
     }
 }
 

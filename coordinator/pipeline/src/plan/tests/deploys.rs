@@ -1,5 +1,7 @@
 //! What comes behind a job with an environment that was cancelled in a run which goes on.
 
+use steading_model::FailureClass::Timeout;
+
 use super::*;
 
 const GATE: &str = "on: workflow_call\njobs: {it: {runs-on: x, environment: prod, steps: []}}";
@@ -13,29 +15,36 @@ fn story(gate: &str) -> Story {
     let jobs = [
         behind("ship", "gate", "!cancelled() && !failure()"),
         behind("tell", "ship", "!cancelled()"),
-        behind("tidy", "gate", "cancelled()"),
+        behind("undo", "gate", "failure() || cancelled()"),
+        behind("tidy", "gate", "always()"),
     ];
     let text = format!("on: push\njobs:\n  gate: {{{gate}}}\n{}", jobs.concat());
-    let mut story = Story::calling(&text, &[(".github/workflows/gate.yml", GATE)]);
+    let two = GATE.replace("{it:", "{more: {runs-on: x, steps: []}, it:");
+    let mut story = Story::calling(
+        &text,
+        &[(".github/workflows/gate.yml", GATE), (".github/workflows/two.yml", &two)],
+    );
     story.plan();
     story
 }
 
 #[test]
-fn to_them_the_run_is_cancelled_unless_its_time_was_over() {
+fn only_what_would_run_in_a_cancelled_run_too_follows_it_unless_its_time_was_over() {
     let (withheld, as_on_github) =
-        ("skip ship, run tidy, skip tell; complete", "run ship, skip tidy");
-    let timeout = Some(steading_model::FailureClass::Timeout);
+        ("skip ship, skip undo, run tidy, skip tell; complete", "run ship, skip undo, run tidy");
+    let timeout = Some(Timeout);
     for (gate, key, class, want) in [
         ("runs-on: x, environment: prod, steps: []", "gate", None, withheld),
         ("uses: ./.github/workflows/gate.yml", "gate/it", None, withheld),
+        ("uses: ./.github/workflows/two.yml, concurrency: g", "gate/", None, withheld),
         ("runs-on: x, environment: prod, steps: []", "gate", timeout, as_on_github),
         ("runs-on: x, steps: []", "gate", None, as_on_github),
     ] {
         let mut story = story(gate);
         story.happens(&format!("{key} cancelled"));
         story.ended.values_mut().flatten().for_each(|it| it.class = class);
-        assert_eq!(describe(&story.plan()), want, "{gate}");
+        let plan = describe(&story.plan());
+        assert!(plan.ends_with(want), "{gate}: {plan}");
     }
 }
 
@@ -45,6 +54,7 @@ fn nor_does_the_next_leg_of_a_call_begin_where_they_take_turns() {
         let strategy = format!("{{max-parallel: 1, fail-fast: {fast}, matrix: {{n: [1, 2]}}}}");
         let mut story = story(&format!("uses: ./.github/workflows/gate.yml, strategy: {strategy}"));
         story.happens("gate:0/it cancelled");
+        story.ended.values_mut().flatten().for_each(|it| it.class = Some(Timeout));
         let plan = describe(&story.plan());
         assert_eq!(plan.contains("run gate (2)"), begins, "{plan}");
     }
