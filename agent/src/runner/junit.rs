@@ -279,6 +279,7 @@ mod tests {
         let go = r#"<properties><property name="go.version" value="go1.26"/></properties>"#;
         for (text, is_green, want) in [
             (&*format!("{go}{fails}{passes}"), false, "A|x||1201500000|failed|no"),
+            (&format!("{fails}<testcase time='0.000'/>"), false, "A|x||1200500000|failed|no"),
             (&format!("{fails}{passes}"), true, "A|x||1201500000|failed|no"),
             (&format!("{go}{fails}{passes}"), true, "A|x||1201500000|rerun|no"),
             (

@@ -227,6 +227,10 @@ impl Case {
         if self.is_skipped && !(self.has_run && self.test.failed) {
             return None;
         }
+        // So pytest tells of the test in which it was interrupted.
+        if self.test.name.is_empty() && !self.test.failed {
+            return None;
+        }
         let (mut parts, mut is_mute) = (Vec::new(), true);
         for Failure { kind, message, text } in &self.failures {
             let (message, text) = (message.trim(), text.trim());
