@@ -218,6 +218,21 @@ pub struct Call {
     pub pipeline: Arc<Pipeline>,
 }
 
+impl Call {
+    /// Whether a job of it has one, however deep.
+    pub(crate) fn has_environment(&self) -> bool {
+        let (mut open, mut seen) = (vec![&self.pipeline], BTreeSet::new());
+        while let Some(pipeline) = open.pop() {
+            if pipeline.jobs.iter().any(|job| job.environment.is_some()) {
+                return true;
+            }
+            let called = pipeline.jobs.iter().filter_map(|job| Some(&job.call.as_ref()?.pipeline));
+            open.extend(called.filter(|it| seen.insert(Arc::as_ptr(it))));
+        }
+        false
+    }
+}
+
 /// Which secrets the called pipeline sees, besides `GITHUB_TOKEN`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum CallSecrets {

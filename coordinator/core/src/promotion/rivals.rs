@@ -90,7 +90,7 @@ impl State {
     }
 
     /// Where all stay in line for a concurrency group, they go in its order: one that waits for people, or has come back behind, counts
-    /// though it holds nothing. Not one whose release may never be taken; and not for a run with a lock, which cannot give way.
+    /// though it holds nothing. Not one whose release may never be taken; and not for a rollback's run, or one with a lock, which cannot give way.
     pub(super) fn ahead_in_queue(
         &self,
         now: Timestamp,
@@ -101,7 +101,10 @@ impl State {
         let queue = |member| self.group_of(member).filter(|it| it.1.queue_all).map(|it| it.0);
         let (of_job, of_run) =
             (queue(Member::Job { job: job.id }), queue(Member::Run { run: job.run }));
-        if of_job.is_none() && of_run.is_none() || self.locks_held(job.run).next().is_some() {
+        if of_job.is_none() && of_run.is_none()
+            || self.locks_held(job.run).next().is_some()
+            || self.goes_back(Member::Run { run: job.run })
+        {
             return None;
         }
         let all = self.deploy_requests(project).map(|it| it.1);
@@ -248,6 +251,13 @@ impl State {
             return;
         };
         let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
+        // It is ahead: its run has the group that this one's waits for, and it only waits for its turn.
+        let is_ahead = |it: &DeployRequest| {
+            is_started(it)
+                && groups[1].is_some()
+                && place(it).is_some_and(|other| other.1[1] == groups[1])
+                && self.is_next_leg(turn.now, project, it)
+        };
         let is_passed = |it: &&DeployRequest| {
             let stands_behind = !is_started(it) && is_started(request);
             it.stage <= RequestStage::Met
@@ -258,8 +268,7 @@ impl State {
                         && other.2 == name
                         && other.1.iter().any(|it| it.is_some() && groups.contains(it))
                 })
-                && (stands_behind
-                    || it.stage == RequestStage::Asks && !self.is_next_leg(turn.now, project, it))
+                && (stands_behind || it.stage == RequestStage::Asks && !is_ahead(it))
         };
         for job in Vec::from_iter(
             self.deploy_requests(project).map(|it| it.1).filter(is_passed).map(|it| it.job),

@@ -78,6 +78,28 @@ fn a_leg_that_is_next_is_not_passed_by_a_run_that_waits_for_its_group() {
 }
 
 #[test]
+fn but_by_one_that_gets_the_group_of_its_job() {
+    farm().tell(&format!(
+        "0s environment staging \n 0s environment production
+         1s admit R1 ship/0(to=staging,max=1) ship/1(to=production,max=1,group=g) {BY_CI}
+         1s assign job-1 agent-1
+         2s admit R2 fix(to=production,group=g) {BY_CI}
+         2s show job-2  -> cancelled cancelled"
+    ));
+}
+
+#[test]
+fn no_job_of_a_rollback_waits_in_a_queue_for_a_promotion_that_asks() {
+    two_live().tell(&format!(
+        "3s environment staging approvals=1 of=ada
+         4s admit R6 migrate(to=staging) {BY_CI} group=g queues
+         5s admit R7 migrate(to=staging,returning) {BY_CI} group=g queues
+         6s approve 4 by=ada
+         6s show queue  -> job-7"
+    ));
+}
+
+#[test]
 fn legs_that_go_one_by_one_do_not_displace_each_other_in_their_group() {
     for flag in ["", ",cancels"] {
         let leg = |at| format!("a/{at}(max=1,group=g{flag})");

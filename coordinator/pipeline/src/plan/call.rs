@@ -1,5 +1,6 @@
 //! Jobs that call pipelines: a pipeline within a pipeline, whose jobs have keys of their own.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -64,13 +65,22 @@ pub(super) fn plan_call<'a>(
     let mut failures = failed.iter().filter(|failed| **failed).count();
     let (mut complete, mut running, mut lacks) = (true, 0, None);
     let mut legs = Vec::with_capacity(spread.callees.len());
+    let deploys = LazyCell::new(|| call.has_environment());
+    let never_begun = |conclusion| JobResult {
+        is_withheld: conclusion == Conclusion::Cancelled && *deploys,
+        ..JobResult::bare(conclusion)
+    };
+    // Where legs take turns, production does not follow a staging that did not take place.
+    let stops_next = |one: &JobResult| {
+        one.conclusion == Conclusion::Cancelled && spread.max_parallel > 0 && *deploys
+    };
     for (callee, has_failed) in spread.callees.iter_mut().zip(failed) {
         if planner.ledger.refusal().is_some() {
             return Called::default();
         }
         let stops = spread.fail_fast && failures > usize::from(has_failed);
         if stops && !has_begun(callee) {
-            legs.push(Some(JobResult::bare(Conclusion::Cancelled)));
+            legs.push(Some(never_begun(Conclusion::Cancelled)));
             continue;
         }
         // Also where it has begun: in a run that is retried all have.
@@ -79,22 +89,12 @@ pub(super) fn plan_call<'a>(
             legs.push(None);
             continue;
         }
-        let deploys = callee.pipeline.jobs.iter().any(|it| it.environment.is_some());
-        // Where legs take turns, production does not follow a staging that did not take place.
-        let stops_next = |one: &JobResult| {
-            one.conclusion == Conclusion::Cancelled
-                && (deploys || one.is_withheld)
-                && spread.max_parallel > 0
-        };
         let planned = match plan_callee(callee, job, (halt, stops), so_far, jobs) {
             Ok(planned) => planned,
             Err(ended) => {
                 complete &= ended.is_some();
                 running += u32::from(ended.is_none());
-                let result = ended.map(|it| JobResult {
-                    is_withheld: deploys && it == Conclusion::Cancelled,
-                    ..JobResult::bare(it)
-                });
+                let result = ended.map(never_begun);
                 failures += usize::from(result.as_ref().is_some_and(stops_next) && !has_failed);
                 legs.push(result);
                 continue;
@@ -104,7 +104,7 @@ pub(super) fn plan_call<'a>(
         let result = planned.results.conclusion().map(|conclusion| {
             let is_in_part = planned.results.is_in_part();
             let is_withheld = conclusion == Conclusion::Cancelled
-                && (planned.results.is_withheld() || deploys && callee.halt() == Halt::Lost);
+                && (planned.results.is_withheld() || callee.halt() != Halt::No && *deploys);
             match callee.outputs(&planned.results) {
                 Ok(outputs) => JobResult { conclusion, outputs, is_in_part, is_withheld },
                 Err(_) if is_in_part || !needed || conclusion == Conclusion::Failure => {

@@ -19,10 +19,10 @@ fn story(gate: &str) -> Story {
         behind("tidy", "gate", "always()"),
     ];
     let text = format!("on: push\njobs:\n  gate: {{{gate}}}\n{}", jobs.concat());
-    let two = GATE.replace("{it:", "{more: {runs-on: x, steps: []}, it:");
+    let two = "on: workflow_call\njobs: {more: {runs-on: x, steps: []}, it: {uses: ./.github/workflows/gate.yml}}";
     let mut story = Story::calling(
         &text,
-        &[(".github/workflows/gate.yml", GATE), (".github/workflows/two.yml", &two)],
+        &[(".github/workflows/gate.yml", GATE), (".github/workflows/two.yml", two)],
     );
     story.plan();
     story
@@ -57,5 +57,6 @@ fn nor_does_the_next_leg_of_a_call_begin_where_they_take_turns() {
         story.ended.values_mut().flatten().for_each(|it| it.class = Some(Timeout));
         let plan = describe(&story.plan());
         assert_eq!(plan.contains("run gate (2)"), begins, "{plan}");
+        assert_eq!(plan.contains("skip ship"), !begins, "{plan}");
     }
 }
