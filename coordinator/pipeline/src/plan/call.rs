@@ -64,22 +64,27 @@ pub(super) fn plan_call<'a>(
     let failed = Vec::from_iter(spread.callees.iter().map(|callee| callee.has_failed(so_far)));
     let mut failures = failed.iter().filter(|failed| **failed).count();
     let (mut complete, mut running, mut lacks) = (true, 0, None);
-    let mut legs = Vec::with_capacity(spread.callees.len());
+    let mut legs: Vec<Option<JobResult>> = Vec::with_capacity(spread.callees.len());
     let deploys = LazyCell::new(|| call.has_environment());
     let never_begun = |conclusion| JobResult {
         is_withheld: conclusion == Conclusion::Cancelled && *deploys,
         ..JobResult::bare(conclusion)
     };
-    // Where legs take turns, production does not follow a staging that did not take place.
-    let stops_next = |one: &JobResult| {
-        one.conclusion == Conclusion::Cancelled && spread.max_parallel > 0 && *deploys
+    // Where legs take turns, production does not follow a staging that did not take place. What has begun goes to its end.
+    let holds_back = |one: &JobResult| {
+        one.conclusion == Conclusion::Cancelled
+            && spread.fail_fast
+            && spread.max_parallel > 0
+            && *deploys
     };
+    let mut is_held_back = false;
     for (callee, has_failed) in spread.callees.iter_mut().zip(failed) {
         if planner.ledger.refusal().is_some() {
             return Called::default();
         }
         let stops = spread.fail_fast && failures > usize::from(has_failed);
-        if stops && !has_begun(callee) {
+        is_held_back |= legs.last().and_then(Option::as_ref).is_some_and(holds_back);
+        if (stops || is_held_back) && !has_begun(callee) {
             legs.push(Some(never_begun(Conclusion::Cancelled)));
             continue;
         }
@@ -94,9 +99,7 @@ pub(super) fn plan_call<'a>(
             Err(ended) => {
                 complete &= ended.is_some();
                 running += u32::from(ended.is_none());
-                let result = ended.map(never_begun);
-                failures += usize::from(result.as_ref().is_some_and(stops_next) && !has_failed);
-                legs.push(result);
+                legs.push(ended.map(never_begun));
                 continue;
             }
         };
@@ -120,9 +123,7 @@ pub(super) fn plan_call<'a>(
             }
         });
         running += u32::from(result.is_none());
-        let fails = result
-            .as_ref()
-            .is_some_and(|one| one.conclusion == Conclusion::Failure || stops_next(one));
+        let fails = result.as_ref().is_some_and(|one| one.conclusion == Conclusion::Failure);
         failures += usize::from(fails && !has_failed);
         legs.push(result);
     }

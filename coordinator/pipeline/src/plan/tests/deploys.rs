@@ -60,3 +60,17 @@ fn nor_does_the_next_leg_of_a_call_begin_where_they_take_turns() {
         assert_eq!(plan.contains("skip ship"), !begins, "{plan}");
     }
 }
+
+#[test]
+fn but_one_that_has_begun_goes_to_its_end() {
+    let called = GATE.replace("{it:", "{smoke: {runs-on: x, needs: it, steps: []}, it:");
+    let call =
+        "uses: ./.github/workflows/gate.yml, strategy: {max-parallel: 2, matrix: {n: [1, 2]}}";
+    let text = format!("on: push\njobs: {{gate: {{{call}}}}}");
+    let mut story = Story::calling(&text, &[(".github/workflows/gate.yml", &called)]);
+    story.plan();
+    story.happens("gate:0/it cancelled");
+    story.happens("gate:1/it success");
+    let plan = describe(&story.plan());
+    assert!(plan.contains("run gate (2) / smoke"), "{plan}");
+}
