@@ -9,8 +9,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use nix::libc;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, geteuid};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
+};
 use serde_json::{Value, json};
 
 use crate::farm::{holds_in_time, skipped};
@@ -18,6 +23,9 @@ use crate::farm::{holds_in_time, skipped};
 /// How long it may take for an answer, and how many wait to be read.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 const ANSWERS_MAX: usize = 16;
+
+const LOOPBACK_ALONE: &str =
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";
 
 /// One tab.
 #[derive(Debug)]
@@ -43,15 +51,13 @@ impl Browser {
         command.args(["-c", "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", &program]);
         command.args("--headless --remote-debugging-pipe --disable-gpu --disable-quic --no-first-run --hide-scrollbars".split(' '));
         command.args("--disable-background-networking --disable-component-update --disable-sync --disable-dev-shm-usage".split(' '));
+        // It would open a start page and ask its makers for the time, accounts and updates.
+        command.args(["--no-startup-window", "--no-proxy-server", LOOPBACK_ALONE]);
         command
             .args(geteuid().is_root().then_some("--no-sandbox"))
             .arg(format!("--user-data-dir={}", profile.path().display()));
-        let mut process = command
-            .process_group(0)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("start chromium");
+        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = spawn_deaf_to_addresses(command);
         let (calls, said) = process.stdin.take().zip(process.stdout.take()).expect("its pipes");
         let (tell, answers) = sync_channel(ANSWERS_MAX);
         // It ends with the pipe.
@@ -60,6 +66,13 @@ impl Browser {
                 .split(0)
                 .map_while(Result::ok)
                 .filter_map(|it| serde_json::from_slice::<Value>(&it).ok());
+            // For who reads why a story failed: what was not loaded, and why.
+            let all = all.inspect(|it| {
+                let entry = &it["params"]["entry"];
+                if entry["text"].as_str().is_some_and(|it| it.contains("net::ERR_")) {
+                    eprintln!("chromium: {} {}", entry["url"], entry["text"]);
+                }
+            });
             all.filter(|it| it["id"].is_u64()).try_for_each(|it| tell.send(it))
         });
         let mut it = Self { process, calls, answers, session: None, last: 0, _profile: profile };
@@ -72,6 +85,7 @@ impl Browser {
                 .take(),
         );
         it.call("Page.enable", json!({}));
+        it.call("Log.enable", json!({}));
         it.screen(1_200, "light");
         Some(it)
     }
@@ -188,6 +202,35 @@ impl Browser {
             BASE64_STANDARD.decode(taken["data"].as_str().expect("a picture")).expect("base64");
         std::fs::write(file, bytes).expect("write a picture");
     }
+}
+
+/// Whenever an interface of the machine gets or loses an address, as with each container that starts beside it,
+/// Chromium fails the requests that wait for a connection, also on loopback (`ERR_NETWORK_CHANGED`). It has no switch
+/// for that, but goes on without the netlink socket by which it would hear of it.
+fn spawn_deaf_to_addresses(mut command: Command) -> Child {
+    let refuse = || -> Result<(), seccompiler::Error> {
+        let is = |at, value: i32| {
+            let value = value.cast_unsigned().into();
+            SeccompCondition::new(at, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value)
+        };
+        let rule = SeccompRule::new(vec![is(0, libc::AF_NETLINK)?, is(2, libc::NETLINK_ROUTE)?])?;
+        let filter = SeccompFilter::new(
+            [(libc::SYS_socket, vec![rule])].into(),
+            SeccompAction::Allow,
+            SeccompAction::Errno(libc::EAFNOSUPPORT.cast_unsigned()),
+            std::env::consts::ARCH.try_into()?,
+        )?;
+        seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
+    };
+    // A filter stays with its thread.
+    let start = move || {
+        // For other users it would keep Chromium's set-uid sandbox from starting.
+        if geteuid().is_root() {
+            refuse().unwrap_or_else(|error| eprintln!("chromium hears of addresses: {error}"));
+        }
+        command.spawn().expect("start chromium")
+    };
+    std::thread::spawn(start).join().expect("chromium starts")
 }
 
 impl Drop for Browser {

@@ -4,8 +4,10 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 use steading_protocol_tests::browser::Browser;
+use steading_protocol_tests::farm::holds_in_time;
 
 use super::Site;
+use super::front::Front;
 use super::hub::Hub;
 use super::page::sign_in;
 
@@ -48,12 +50,14 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
     });
     let (places, texts): (Vec<&str>, Vec<String>) = all.unzip();
 
-    *site.front.bare.lock() =
+    // At an address of its own, so that none of these marks counts below.
+    let bare = Front::start();
+    *bare.bare.lock() =
         places.iter().zip(&texts).map(|(place, text)| place.replace("{}", text)).collect();
-    browser.open(&format!("{}/bare", site.front.url));
-    site.until("fifty marks where nothing is escaped", || site.front.marks.lock().len() == 50);
+    browser.open(&format!("{}/bare", bare.url));
+    let all_mark = holds_in_time(|| bare.marks.lock().len() == 50);
+    assert!(all_mark, "where nothing is escaped only these leave a mark: {:?}", bare.marks.lock());
     browser.open("about:blank");
-    site.front.marks.lock().clear();
 
     let hub = Hub::start(
         &site,
