@@ -90,7 +90,7 @@ impl State {
     }
 
     /// Where all stay in line for a concurrency group, they go in its order: one that waits for people, or has come back behind, counts
-    /// though it holds nothing. Not one whose release may never be taken; and not for a rollback's run, or one with a lock, which cannot give way.
+    /// though it holds nothing. Not one whose release may never be taken; for a rollback only other rollbacks; and none for a run with a lock, which cannot give way.
     pub(super) fn ahead_in_queue(
         &self,
         now: Timestamp,
@@ -101,12 +101,11 @@ impl State {
         let queue = |member| self.group_of(member).filter(|it| it.1.queue_all).map(|it| it.0);
         let (of_job, of_run) =
             (queue(Member::Job { job: job.id }), queue(Member::Run { run: job.run }));
-        if of_job.is_none() && of_run.is_none()
-            || self.locks_held(job.run).next().is_some()
-            || self.goes_back(Member::Run { run: job.run })
-        {
+        if of_job.is_none() && of_run.is_none() || self.locks_held(job.run).next().is_some() {
             return None;
         }
+        let goes_back = |job| self.goes_back(Member::Job { job });
+        let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
         let all = self.deploy_requests(project).map(|it| it.1);
         let earlier = all.take_while(|it| it.ballot.number < request.ballot.number);
         earlier.filter(|it| it.environment == request.environment).find_map(|it| {
@@ -122,7 +121,7 @@ impl State {
                     && is_in(Member::Run { run: run.id }, key)
             }))?;
             let number = it.ballot.number;
-            self.takes_release(now, project, it)
+            (!is_passed(it) && self.takes_release(now, project, it))
                 .then(|| format!("request-{number} comes first, in concurrency group `{group}`"))
         })
     }
@@ -251,11 +250,11 @@ impl State {
             return;
         };
         let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
-        // It is ahead: its run has the group that this one's waits for, and it only waits for its turn.
+        // It is ahead: its run has the group that this one's waits for, or keeps its place in line, and it only waits for its turn.
         let is_ahead = |it: &DeployRequest| {
-            is_started(it)
-                && groups[1].is_some()
-                && place(it).is_some_and(|other| other.1[1] == groups[1])
+            let is_before = |run| is_started(it) || !is_started(request) && self.has_paused(run);
+            groups[1].is_some()
+                && place(it).is_some_and(|other| other.1[1] == groups[1] && is_before(other.0))
                 && self.is_next_leg(turn.now, project, it)
         };
         let is_passed = |it: &&DeployRequest| {

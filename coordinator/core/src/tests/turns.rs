@@ -78,6 +78,24 @@ fn a_leg_that_is_next_is_not_passed_by_a_run_that_waits_for_its_group() {
 }
 
 #[test]
+fn nor_where_its_own_run_waits_for_that_group_again() {
+    farm().tell(&format!(
+        "0s environment staging approvals=1 of=ada \n 0s environment production
+         1s admit R1 build ship/0(to=staging,max=1) ship/1(to=production,max=1) {BY_CI} group=g
+         1s assign job-1 agent-1
+         2s complete L1 success
+         3s admit R2 build {BY_CI} group=g
+         3s assign job-4 agent-1
+         4s approve 1 by=ada
+         5s admit R3 docs(to=production) {BY_CI} group=g
+         6s complete L2 success
+         6s assign job-2 agent-1
+         7s complete L3 success
+         7s show queue  -> job-3"
+    ));
+}
+
+#[test]
 fn but_by_one_that_gets_the_group_of_its_job() {
     farm().tell(&format!(
         "0s environment staging \n 0s environment production
@@ -96,6 +114,19 @@ fn no_job_of_a_rollback_waits_in_a_queue_for_a_promotion_that_asks() {
          5s admit R7 migrate(to=staging,returning) {BY_CI} group=g queues
          6s approve 4 by=ada
          6s show queue  -> job-7"
+    ));
+}
+
+#[test]
+fn but_for_a_rollback_that_was_ordered_before() {
+    two_live().tell(&format!(
+        "3s environment staging approvals=1 of=ada
+         4s admit R6 migrate(to=staging,returning) {BY_CI} group=g queues
+         5s admit R7 migrate(to=staging,returning) {BY_CI} group=g queues
+         6s approve 4 by=ada
+         6s show queue  ->
+         7s approve 3 by=ada
+         7s show queue  -> job-6"
     ));
 }
 

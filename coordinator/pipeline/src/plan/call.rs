@@ -94,6 +94,8 @@ pub(super) fn plan_call<'a>(
             legs.push(None);
             continue;
         }
+        // Where they go one by one, it has begun in an earlier attempt.
+        let stops = stops || is_held_back && spread.max_parallel == 1;
         let planned = match plan_callee(callee, job, (halt, stops), so_far, jobs) {
             Ok(planned) => planned,
             Err(ended) => {

@@ -74,3 +74,18 @@ fn but_one_that_has_begun_goes_to_its_end() {
     let plan = describe(&story.plan());
     assert!(plan.contains("run gate (2) / smoke"), "{plan}");
 }
+
+#[test]
+fn unless_they_go_one_by_one_and_it_began_in_an_earlier_attempt() {
+    let called = GATE.replace("{it: {", "{scan: {runs-on: x, steps: []}, it: {needs: scan, ");
+    let call =
+        "uses: ./.github/workflows/gate.yml, strategy: {max-parallel: 1, matrix: {n: [1, 2]}}";
+    let text = format!("on: push\njobs: {{gate: {{{call}}}}}");
+    let mut story = Story::calling(&text, &[(".github/workflows/gate.yml", &called)]);
+    for event in ["gate:0/scan success", "gate:0/it cancelled", "gate:1/scan success"] {
+        story.created.extend(event.split(' ').next().map(str::to_owned));
+        story.happens(event);
+    }
+    let plan = describe(&story.plan());
+    assert!(plan.contains("gate (2) / it") && !plan.contains("run "), "{plan}");
+}
