@@ -6,6 +6,7 @@ mod approvals;
 mod artifacts;
 mod bridges;
 mod claims;
+mod deliveries;
 mod events;
 mod explain;
 mod fleet;

@@ -1,0 +1,382 @@
+//! Runs of any workflow that deploys, with approvals, failures and cancels in any order: what must hold of their order.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use steading_model::{Conclusion, JobId, RunId};
+
+use super::approvals::farm;
+use super::properties::some_cases;
+use crate::testkit::Stage;
+use crate::{Job, RequestStage};
+
+/// What workflows are made of. The jobs of a line need all before them. `#` makes a key its own, `@` is what a run deploys,
+/// `%` the group of a job, and `&` that of a call.
+const PARTS: [&str; 8] = [
+    "build#(needed)",
+    "ship#(needed,to=production,@,%)",
+    "try#(needed,to=staging,@,%)",
+    "legs#/0(needed,max=1,fast,to=staging,@,%) legs#/1(needed,max=1,fast,to=production,@,%)",
+    "migrate#(needed,to=production,beside,%)",
+    "docs#(needed) ship#(needed,to=production,@,%)",
+    "slow#(needed,to=canary)",
+    "call#:(needed,fast,&)\ncall#:check(needed)\ncall#:ship(needed,to=production,@,%)",
+];
+
+/// No group, and the three kinds.
+const GROUPS: [&str; 4] = ["", "group=G", "group=G,cancels", "group=G,queues"];
+const QUEUES: usize = 3;
+
+/// Releases, oldest first. The first three have been live, in this order.
+const RELEASES: [&str; 5] = ["a", "b", "c", "d", "e"];
+
+const RUNS_MAX: usize = 1 + crate::limits::GROUP_PENDING_MAX;
+const STEPS_TO_THE_END_MAX: usize = 300;
+
+#[derive(Clone, Debug)]
+struct Workflow {
+    /// Of most runs, and of the others.
+    parts: [Vec<usize>; 2],
+    group_of_run: usize,
+    group_of_jobs: usize,
+    group_of_calls: usize,
+    /// Whether staging, and production, want an approval.
+    guarded: [bool; 2],
+    has_releases: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Wish {
+    Push,
+    Promote(usize),
+    Rollback(usize),
+}
+
+#[derive(Debug)]
+struct Submitted {
+    id: RunId,
+    wish: Wish,
+    /// The lines that are not planned yet.
+    rest: Vec<String>,
+    /// Somebody has cancelled it, or a job of it has failed.
+    is_troubled: bool,
+}
+
+/// A job with an environment that has begun.
+#[derive(Debug)]
+struct Begun {
+    job: JobId,
+    /// Its place in [`Week::runs`].
+    run: usize,
+    key: String,
+    environment: String,
+}
+
+struct Week {
+    stage: Stage,
+    workflow: Workflow,
+    seconds: u64,
+    /// All lines so far, to be told as a story.
+    story: String,
+    runs: Vec<Submitted>,
+    approved: Vec<JobId>,
+    begun: Vec<Begun>,
+}
+
+fn workflow() -> impl Strategy<Value = Workflow> {
+    let parts = || vec(0..PARTS.len(), 1..4);
+    let groups = (0..GROUPS.len(), 0..GROUPS.len(), 1..GROUPS.len());
+    ([parts(), parts()], groups, any::<([bool; 2], bool)>()).prop_map(
+        |(parts, (group_of_run, group_of_jobs, group_of_calls), (guarded, has_releases))| {
+            Workflow { parts, group_of_run, group_of_jobs, group_of_calls, guarded, has_releases }
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 4 * some_cases().cases, ..some_cases() })]
+
+    #[test]
+    fn every_run_ends_and_nothing_goes_unapproved_or_out_of_order(
+        workflow in workflow(),
+        steps in vec(any::<[u8; 2]>(), 0..100),
+    ) {
+        let mut week = Week::new(workflow);
+        for [kind, which] in steps {
+            week.step(kind, which.into());
+        }
+        week.finish();
+    }
+}
+
+impl Week {
+    fn new(workflow: Workflow) -> Self {
+        let (story, runs, approved, begun) = Default::default();
+        let mut it = Self { stage: farm(), workflow, seconds: 0, story, runs, approved, begun };
+        it.tell("grant ada * run");
+        it.tell("environment canary approvals=1 of=ada");
+        let environments = ["staging", "production"];
+        environments.iter().for_each(|name| it.tell(&format!("environment {name}")));
+        for (at, word) in RELEASES.iter().enumerate() {
+            let made = format!("made L{} app {word}", 1 + at);
+            it.run_alone(&format!("B{at} test"), it.workflow.has_releases.then_some(&made));
+        }
+        for (name, is_guarded) in environments.into_iter().zip(it.workflow.guarded) {
+            for word in RELEASES.iter().take(if it.workflow.has_releases { 3 } else { 0 }) {
+                it.run_alone(&format!("{name}-{word} ship(to={name},digest={word})"), None);
+            }
+            if is_guarded {
+                it.tell(&format!("environment {name} approvals=1 of=ada"));
+            }
+        }
+        it
+    }
+
+    fn tell(&mut self, line: &str) {
+        self.seconds += 1;
+        let line = format!("{}s {line}\n", self.seconds);
+        self.story += &line;
+        self.stage.tell(&line);
+    }
+
+    fn run_alone(&mut self, run: &str, meanwhile: Option<&String>) {
+        self.tell(&format!("admit {run} trust=trusted by=ci"));
+        self.tell(&format!("assign {} agent-1", self.stage.state.queued()[0].id));
+        meanwhile.into_iter().for_each(|line| self.tell(line));
+        self.complete(0, true);
+        // Its request is forgotten.
+        self.seconds += 100_000;
+    }
+
+    /// Whether something was done.
+    fn step(&mut self, kind: u8, which: usize) -> bool {
+        match kind % 32 {
+            0..=6 => self.assign(which),
+            7..=12 => self.complete(which, true),
+            13..=18 => self.plan(which),
+            19..=23 => self.approve(which),
+            24..=29 => self.submit(which),
+            30 => self.complete(which, false),
+            _ => self.cancel(which),
+        }
+    }
+
+    fn finish(&mut self) {
+        // The youngest first: who waits is then waited for.
+        for _ in 0..STEPS_TO_THE_END_MAX {
+            if ![0, 7, 13, 19].into_iter().any(|kind| self.step(kind, usize::MAX)) {
+                break;
+            }
+        }
+        self.check(self.stage.state.open_runs().count() == 0, "a run does not end");
+        let Workflow { group_of_run, group_of_jobs, group_of_calls, .. } = self.workflow;
+        let keeps = |group| group == 0 || group == QUEUES;
+        let jobs_stay = keeps(group_of_jobs) && keeps(group_of_calls);
+        for (at, run) in self.runs.iter().enumerate().filter(|it| !it.1.is_troubled) {
+            let state = &self.stage.state;
+            let whys = Vec::from_iter(
+                state.jobs_of(run.id).filter_map(Job::outcome).map(|it| &it.message),
+            );
+            let says = |why: &str| whys.iter().any(|it| it.contains(why));
+            let may_be_lost = match run.wish {
+                Wish::Push => !jobs_stay || !keeps(group_of_run) && at + 1 < self.runs.len(),
+                Wish::Promote(_) => true,
+                // What it goes back to was taken back, or one of its other jobs, which ask as any do, was passed.
+                Wish::Rollback(_) => {
+                    ["was returned", "was rolled back", "took its place in its", "newer release"]
+                        .into_iter()
+                        .any(says)
+                }
+            };
+            let has_passed = state.run(run.id).unwrap().conclusion == Some(Conclusion::Success);
+            self.check(
+                has_passed || may_be_lost || says("others wait"),
+                &format!("{} is lost: {whys:?}", run.id),
+            );
+        }
+    }
+
+    fn check(&self, holds: bool, otherwise: &str) {
+        assert!(holds, "{otherwise}, after\n{}", self.story);
+    }
+
+    /// The last line first.
+    fn lines(&self, file: usize, wish: Wish) -> Vec<String> {
+        let (deploys, order, needed) = match wish {
+            Wish::Push => (String::new(), "", "needed"),
+            Wish::Promote(at) => (format!("digest={}", RELEASES[at]), "order=ci", "needed"),
+            Wish::Rollback(at) => {
+                (format!("digest={}", RELEASES[at]), "back=ada", "needed,returning")
+            }
+        };
+        let Workflow { parts, group_of_jobs, group_of_calls, .. } = &self.workflow;
+        let parts = parts[file].iter().enumerate();
+        let all =
+            Vec::from_iter(parts.map(|(at, it)| PARTS[*it].replace('#', &format!("{file}{at}"))));
+        // What is ordered is for one environment.
+        let all = all.join("\n").replace("production,@", &format!("production,@,{order}"));
+        let all = all.replace('@', &deploys).replace("needed", needed);
+        let all = all.replace('%', &GROUPS[*group_of_jobs].replace('G', "jobs"));
+        let all = all.replace('&', &GROUPS[*group_of_calls].replace('G', "calls"));
+        all.replace('\n', " more\n").lines().rev().map(str::to_owned).collect()
+    }
+
+    fn submit(&mut self, which: usize) -> bool {
+        if self.runs.len() == RUNS_MAX {
+            return false;
+        }
+        let wish = match which % 8 {
+            _ if !self.workflow.has_releases => Wish::Push,
+            at @ 0..=4 => Wish::Promote(at),
+            at => Wish::Rollback(at - 5),
+        };
+        let group = GROUPS[self.workflow.group_of_run].replace('G', "runs").replace(',', " ");
+        let mut rest = self.lines(usize::from(which / 8 % 4 == 3), wish);
+        let (number, jobs) = (self.runs.len(), rest.pop().unwrap());
+        self.tell(&format!("admit R{number} {jobs} trust=trusted by=ci {group}"));
+        let id = self.stage.state.runs_newest_first().next().unwrap().id;
+        self.runs.push(Submitted { id, wish, rest, is_troubled: false });
+        true
+    }
+
+    fn plan(&mut self, which: usize) -> bool {
+        let state = &self.stage.state;
+        let due = pick(state.open_runs().filter(|it| it.is_plan_due()), which);
+        let Some(run) = due.cloned() else { return false };
+        let at = self.place_of(run.id);
+        let has_passed = |it| has_succeeded(it) && !state.is_lost_lock(it);
+        let jobs = match run.cancel.is_none() && state.jobs_of(run.id).all(has_passed) {
+            true => self.runs[at].rest.pop().unwrap_or_default(),
+            false if run.counts.unfinished() > 0 => "more".to_owned(),
+            false => String::new(),
+        };
+        self.tell(&format!(
+            "extend {} r={} seen={} {jobs}",
+            run.id, run.revision, run.needed_ended
+        ));
+        true
+    }
+
+    fn approve(&mut self, which: usize) -> bool {
+        let state = &self.stage.state;
+        let jobs = state.open_runs().flat_map(|it| state.jobs_of(it.id));
+        let asking = jobs.filter_map(|it| state.request_of(it.id)).filter(|(project, it)| {
+            it.stage == RequestStage::Asks
+                && state.votes_needed(*project, it).0 > 0
+                && !self.approved.contains(&it.job)
+        });
+        let Some((_, request)) = pick(asking, which) else { return false };
+        let (job, number) = (request.job, request.ballot.number);
+        self.approved.push(job);
+        self.tell(&format!("approve {number} by=ada"));
+        true
+    }
+
+    fn cancel(&mut self, which: usize) -> bool {
+        let open = self.stage.state.open_runs().filter(|it| it.cancel.is_none());
+        let Some(id) = pick(open.map(|it| it.id), which) else {
+            return false;
+        };
+        let at = self.place_of(id);
+        self.runs[at].is_troubled = true;
+        self.tell(&format!("cancel {id} C{}", self.seconds));
+        true
+    }
+
+    fn complete(&mut self, which: usize, succeeds: bool) -> bool {
+        let Some(job) = pick(self.stage.state.leased(), which) else { return false };
+        let (run, epoch) = (job.run, job.lease().unwrap().epoch.counter());
+        let how = match job.status {
+            crate::JobStatus::Leased { cancelling: true, .. } => "cancelled cancelled",
+            _ if succeeds => "success",
+            _ => "failure user",
+        };
+        self.runs.iter_mut().filter(|it| it.id == run).for_each(|it| it.is_troubled |= !succeeds);
+        self.tell(&format!("complete L{epoch} {how}"));
+        true
+    }
+
+    fn assign(&mut self, which: usize) -> bool {
+        let chosen = crate::placement::place(
+            &self.stage.state,
+            self.stage.state.now(),
+            &super::properties::everyone(&self.stage.state),
+            usize::MAX,
+            &mut Default::default(),
+        );
+        let Some(id) = pick(chosen.iter().map(|it| it.job), which) else { return false };
+        self.tell(&format!("assign {id} agent-1"));
+        let state = &self.stage.state;
+        if let Some((job, deploy)) =
+            state.job(id).filter(|it| it.lease().is_some()).zip(state.deploy(id))
+        {
+            let (key, environment) =
+                (job.definition.key.clone(), deploy.definition.environment.clone());
+            let begun = Begun { job: id, run: self.place_of(job.run), key, environment };
+            self.judge(job, &begun);
+            self.begun.push(begun);
+        }
+        true
+    }
+
+    /// Whether this deploy may begin now.
+    fn judge(&self, job: &Job, it: &Begun) {
+        let (state, wish) = (&self.stage.state, self.runs[it.run].wish);
+        let (project, request) = state.request_of(job.id).unwrap();
+        let is_approved = request.is_return() || self.approved.contains(&job.id);
+        self.check(
+            is_approved || state.votes_needed(project, request).0 == 0,
+            "it is not approved",
+        );
+        let mut before = state.legs_of(job.run, &it.key).take_while(|leg| leg.id != job.id);
+        self.check(request.is_return() || before.all(has_succeeded), "a leg goes before its turn");
+
+        let group_of_run = self.workflow.group_of_run;
+        let history =
+            state.target(project, &it.environment, "app").map_or(&[][..], |it| &it.history);
+        let stay = |at: usize| history.iter().rposition(|it| it.digest.ends_with(RELEASES[at]));
+        for other in self.begun.iter().filter(|other| other.run != it.run) {
+            let (other_job, later) = (state.job(other.job).unwrap(), self.runs[other.run].wish);
+            let has_group = |job: &Job| job.definition.concurrency.is_some();
+            let shares_a_group = group_of_run > 0 || has_group(job) && has_group(other_job);
+            self.check(!shares_a_group || other_job.lease().is_none(), "two go at once");
+            if other.run < it.run || (&other.key, &other.environment) != (&it.key, &it.environment)
+            {
+                continue;
+            }
+            // A later run has been here.
+            let has_deployed = request.release > 0 && has_succeeded(other_job);
+            let (is_in_line, is_over) = match (wish, later) {
+                (Wish::Push, _) => (group_of_run > 0, false),
+                (Wish::Promote(own), Wish::Promote(later)) => (
+                    group_of_run == QUEUES,
+                    own < later && stay(later).map(|it| it + 1) == Some(history.len()),
+                ),
+                (Wish::Promote(own), _) => {
+                    (false, stay(own).is_some_and(|at| history[at].returned))
+                }
+                (Wish::Rollback(_), _) => (group_of_run == QUEUES, false),
+            };
+            self.check(!is_in_line, "an earlier run goes behind a later one");
+            self.check(!(has_deployed && is_over), "what was asked for later is undone");
+        }
+    }
+
+    fn place_of(&self, id: RunId) -> usize {
+        self.runs.iter().position(|it| it.id == id).unwrap()
+    }
+}
+
+/// One of them; the last for `usize::MAX`.
+fn pick<T>(all: impl Iterator<Item = T>, which: usize) -> Option<T> {
+    let mut all = Vec::from_iter(all);
+    let at = if which == usize::MAX {
+        all.len().checked_sub(1)?
+    } else {
+        which.checked_rem(all.len())?
+    };
+    Some(all.swap_remove(at))
+}
+
+fn has_succeeded(job: &Job) -> bool {
+    job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success)
+}
