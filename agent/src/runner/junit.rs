@@ -280,6 +280,13 @@ mod tests {
         for (text, is_green, want) in [
             (&*format!("{go}{fails}{passes}"), false, "A|x||1201500000|failed|no"),
             (&format!("{fails}<testcase time='0.000'/>"), false, "A|x||1200500000|failed|no"),
+            (
+                &format!(
+                    "{fails}<testcase name='y'><error>Test was interrupted by user.</error></testcase>"
+                ),
+                false,
+                "A|x||1200500000|failed|no",
+            ),
             (&format!("{fails}{passes}"), true, "A|x||1201500000|failed|no"),
             (&format!("{go}{fails}{passes}"), true, "A|x||1201500000|rerun|no"),
             (

@@ -7,6 +7,9 @@ use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 use steading_pipeline::job::TestCase;
 
+/// The error of a test that meson has stopped, as for another one's failure under `--maxfail`.
+const STOPPED_BY_MESON: &str = "Test was interrupted by user.";
+
 /// Why CTest did not run a test that it counts as failed, and writes down as skipped.
 const NOT_RUN: [&str; 7] = [
     "Unable to find executable",
@@ -229,6 +232,9 @@ impl Case {
         }
         // So pytest tells of the test in which it was interrupted.
         if self.test.name.is_empty() && !self.test.failed {
+            return None;
+        }
+        if matches!(&self.failures[..], [it] if it.text.trim() == STOPPED_BY_MESON) {
             return None;
         }
         let (mut parts, mut is_mute) = (Vec::new(), true);
