@@ -29,7 +29,7 @@ use super::platform::{Platform, ToolQuery, Toolset, asks_git, words};
 use super::said::{self, Names};
 use super::unfit::ASKS_GIT;
 use super::variables::{Environment, is_of_the_runner, variables};
-use super::why::{LIST_OF_INPUTS, ORDER, Parts, SCRIPT, short_list};
+use super::why::{LIST_OF_INPUTS, ORDER, Parts, SCRIPT, VARIABLE, short_list};
 use super::{CachedError, Request, SideEffects, secrets};
 use crate::sandbox::Support;
 
@@ -408,7 +408,7 @@ fn named(request: &Request, key: &Key) -> BTreeMap<String, String> {
         (LIST_OF_INPUTS.to_owned(), short(&request.spec.inputs.join("\0"))),
         ("the list of outputs".to_owned(), short(&request.spec.outputs.join("\0"))),
     ]);
-    parts.extend(env.told().map(|(name, value)| (format!("the variable `{name}`"), short(value))));
+    parts.extend(env.told().map(|(name, value)| (format!("{VARIABLE} `{name}`"), short(value))));
     parts.extend(
         tools_of_job.iter().map(|tool| {
             (format!("`{}` on PATH", tool.seen.display()), short(&tool.tree.to_string()))

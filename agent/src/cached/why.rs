@@ -16,6 +16,7 @@ use super::unfit::{MISSES, OF_THE_SCRIPT};
 /// Names among what a key was made of which step wrote what.
 pub(super) const ORDER: &str = "an earlier step that wrote its inputs, or the order of these,";
 pub(super) const SCRIPT: &str = "the script";
+pub(super) const VARIABLE: &str = "the variable";
 pub(super) const LIST_OF_INPUTS: &str = "the list of inputs";
 
 /// How long a reason is believed: what the machine lacked it may have by then. Milliseconds.
@@ -74,19 +75,32 @@ impl Parts {
         if last.action == self.action {
             return None;
         }
-        // Earlier versions did not write it down.
-        let lists = last.named.get(LIST_OF_INPUTS).zip(self.named.get(LIST_OF_INPUTS));
-        if last.inputs != self.inputs {
+        // Earlier versions did not write all down, and which variables count goes by script and inputs.
+        let differs = |name: &str| {
+            last.named.get(name).zip(self.named.get(name)).is_some_and(|(last, now)| last != now)
+        };
+        let first = match last.inputs == self.inputs {
+            true => self.changed_beside_inputs(last),
             // Files that it newly sees have not changed for that.
-            if lists.is_some_and(|(last, now)| last != now) {
-                return Some(LIST_OF_INPUTS.to_owned());
-            }
-            return Some(match &inputs().unwrap_or_default()[..] {
+            false if differs(LIST_OF_INPUTS) => LIST_OF_INPUTS.to_owned(),
+            false => match &inputs().unwrap_or_default()[..] {
                 [] => "an input".to_owned(),
                 [one] => format!("the input `{one}`"),
                 all => format!("the inputs {}", some_of(all)),
-            });
-        }
+            },
+        };
+        // Who takes back the first would wonder again. Of all else it cannot be told whether it follows from that.
+        let by_people = |name: &&String| *name == SCRIPT || name.starts_with(VARIABLE);
+        let more = self.named.keys().filter(by_people).filter(|it| **it != first && differs(it));
+        Some(match Vec::from_iter(more)[..] {
+            [] => first,
+            [one] => format!("{first} and {one}"),
+            [one, two] => format!("{first}, {one} and {two}"),
+            [one, ref rest @ ..] => format!("{first}, {one} and {} more", rest.len()),
+        })
+    }
+
+    fn changed_beside_inputs(&self, last: &Self) -> String {
         let names =
             self.named.keys().chain(last.named.keys()).filter(|name| *name != LIST_OF_INPUTS);
         let changed = names.filter(|name| self.named.get(*name) != last.named.get(*name));
@@ -94,10 +108,10 @@ impl Parts {
         let changed = changed.min_by_key(|name| (*name == ORDER, *name != SCRIPT));
         let name = changed.map_or("its key", String::as_str);
         let lists = last.within.get(name).zip(self.within.get(name));
-        Some(match &lists.map(|(last, now)| differences(last, now)).unwrap_or_default()[..] {
+        match &lists.map(|(last, now)| differences(last, now)).unwrap_or_default()[..] {
             [] => name.to_owned(),
             paths => format!("{name} ({})", some_of(paths)),
-        })
+        }
     }
 
     /// Those of its inputs that are not as among these, if the store still has their folders.
@@ -238,5 +252,28 @@ mod tests {
         assert_eq!(told(&listing(make("3", 1, "gcc 13"), "src")).unwrap(), "`/usr`");
         listing(first, "src").0.remember(dir.path(), "build");
         assert_eq!(told(&listing(more, ".")).unwrap(), "the list of inputs");
+    }
+
+    #[test]
+    fn all_that_people_have_changed_is_named_and_no_variable_that_only_came_with_that() {
+        let parts = |inputs: &str, script: &str, variables: &[(&str, &str)]| {
+            let named = variables.iter().map(|(name, it)| (format!("{VARIABLE} `{name}`"), *it));
+            let named = named.chain([(SCRIPT.to_owned(), script)]);
+            let named = BTreeMap::from_iter(named.map(|(name, it)| (name, it.to_owned())));
+            let action = format!("{inputs} {named:?}");
+            Parts { action, inputs: inputs.to_owned(), named, ..Parts::default() }
+        };
+        let last = parts("1", "make", &[("A", "1"), ("B", "1")]);
+        for (now, want) in [
+            (parts("1", "make $C", &[("A", "1"), ("C", "1")]), "the script"),
+            (
+                parts("1", "make", &[("A", "2"), ("B", "2")]),
+                "the variable `A` and the variable `B`",
+            ),
+            (parts("2", "cc", &[("A", "2")]), "an input, the script and the variable `A`"),
+            (parts("2", "cc", &[("A", "2"), ("B", "2")]), "an input, the script and 2 more"),
+        ] {
+            assert_eq!(now.changed_since(&last, || None).unwrap(), want);
+        }
     }
 }

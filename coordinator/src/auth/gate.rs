@@ -133,7 +133,10 @@ impl Gate {
         // Somebody with a token that was bound to the name took it since.
         if state.member(role, id).is_some_and(|member| member.key != shown.key.0) {
             return Err(match self.replica.standing().borrow().leads {
-                true => Status::permission_denied("the name belongs to another key by now"),
+                true => Status::permission_denied(format!(
+                    "the name belongs to another key by now: take another name, or this one back with a token of \
+                     `stead token create --role {role} --name {id}`"
+                )),
                 false => Status::unavailable("the name may belong to another key: ask the leader"),
             });
         }

@@ -181,7 +181,10 @@ impl Backoff {
             && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms
         {
             let most = duration(ms);
-            tell_line!("still trying: {} (for about {most})", clean(status.message()));
+            tell_line!(
+                "still trying: {} (gives up once {most} have passed)",
+                clean(status.message())
+            );
         }
         goes_on
     }

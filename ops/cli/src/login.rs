@@ -71,9 +71,13 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     if let Some(admin) =
         before.as_ref().filter(|it| !is_named && it.role() == Role::Admin && it.id() != name)
     {
+        let own = name
+            .is_empty()
+            .then(|| format!("if it is for `{0}`, say --name {0}; else ", admin.id()));
         return Err(Failure::usage(format!(
-            "this would replace your login as admin `{0}`; the token was not used\n  hint: if it is for `{0}`, say --name {0}; else keep both with --context FILE, or replace it with --context {1}",
+            "this would replace your login as admin `{}`; the token was not used\n  hint: {}keep both with --context FILE, or replace it with --context {}",
             admin.id(),
+            own.unwrap_or_default(),
             quoted_path(&path)
         )));
     }

@@ -86,6 +86,16 @@ impl Reach {
                         }
                         return Ok(farm.into());
                     }
+                    let is_closed = |state: &PathBuf| {
+                        let found = state.join("coordinator").try_exists();
+                        found.is_err_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied)
+                    };
+                    if let Some(state) = states_above(&here).find(is_closed) {
+                        return Err(Failure::usage(format!(
+                            "cannot read `{}`: permission denied\n  hint: ask as the user who said `stead run`",
+                            state.display()
+                        )));
+                    }
                     return Err(Failure::usage(format!(
                         "no {0} in `{1}` or above it\n  hint: `stead run` makes it; or name the farm with --coordinator \
                          or STEADING_COORDINATOR, or the state of `stead run DIR` with --data-dir DIR/{0}",

@@ -332,7 +332,11 @@ async fn to_its_end(
     for job in over.view.jobs().filter(|_| keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
-            screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
+            screen.line(format!(
+                "for a shell in the workspace of `{}`: {}",
+                clean(&job.name),
+                way_in.display()
+            ));
         }
     }
     Ok(over)

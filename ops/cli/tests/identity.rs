@@ -37,6 +37,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let of_ci = farm.token(&["--role", "client", "--name", "tried"]);
     let tried = ["login", "--token", &of_ci, "--coordinator", &farm.endpoint];
     place.run(&tried).ended(2).said("would replace your login as admin `eve`").said("--name eve");
+    place.run(&[&tried[..], &["--name", "tried"]].concat()).ended(2).said("hint: keep both");
     place.run(&[&tried[..], &["--context", "tried.json"]].concat()).ended(0);
     place.run(&["status"]).ended(3).said("1 coordinator; 0 agents").said("it has no agents");
     place.run(&["runs"]).ended(0);

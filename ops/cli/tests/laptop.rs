@@ -71,8 +71,9 @@ fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
     place.run(&["run", "p.yml"]).ended(1);
     assert!(!place.path().join(".steading/state/agent/kept").exists());
     let said = place.run(&["run", "p.yml", "--keep"]).ended(1);
-    place.run(&["retry"]).ended(1).said("a shell where a worked: ");
-    let (_, enter) = said.out.split_once("a shell where a worked: ").expect("it says so");
+    place.run(&["retry"]).ended(1).said("for a shell in the workspace of `a`: ");
+    let (_, enter) =
+        said.out.split_once("for a shell in the workspace of `a`: ").expect("it says so");
     // The next job of that place does not take them.
     place.run(&["run", "p.yml"]).ended(1);
     let mut shell = Command::new(enter.lines().next().unwrap());

@@ -60,6 +60,29 @@ fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
 }
 
 #[test]
+fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other_job_its_own() {
+    let place = Place::empty();
+    let job = |on: &str, matrix: &str| {
+        format!("{{runs-on: '{on}', strategy: {{matrix: {{{matrix}}}}}, steps: [run: 'true']}}")
+    };
+    let test = job("${{ matrix.os }}", "os: [ubuntu-latest, windows-latest]");
+    let pack = job("${{ matrix.system }}-latest", "system: [ubuntu, macos]");
+    let lint = job("${{ matrix.os }}", "os: [ubuntu-22.04]");
+    let release = "{runs-on: host, needs: [test, pack], steps: [run: echo released]}";
+    let jobs = format!("test: {test}, pack: {pack}, lint: {lint}, release: {release}");
+    place.write("p.yml", format!("on: push\njobs: {{{jobs}}}"));
+    let offered = "--matrix os=ubuntu-22.04 --matrix os=ubuntu-latest --matrix system=ubuntu";
+    let run = |more: &str| {
+        let words = ["run", "p.yml", "-v"].into_iter().chain(more.split_whitespace());
+        place.run(&Vec::from_iter(words)).ended(0)
+    };
+    run("").said(&format!("`{offered}` runs it behind"));
+    run("--matrix os=ubuntu-latest")
+        .said("`--matrix os=ubuntu-latest --matrix system=ubuntu` runs");
+    assert!(!run(offered).said("| released").out.contains("skipped"));
+}
+
+#[test]
 fn a_mistyped_label_lets_no_run_succeed() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE.replace("runs-on: ubuntu-latest", "runs-on: ubuntu-lastest"));

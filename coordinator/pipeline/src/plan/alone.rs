@@ -53,16 +53,40 @@ impl Planner<'_> {
         Ok(Some(Verdict::LeaveOut(format!("{RUNS_ON} `{named}`, which this machine is not{hint}"))))
     }
 
-    /// For what needs this job, of whose legs some run here: the words with which it would not miss the others.
-    pub(super) fn own_legs(&self, need: &Job) -> Option<String> {
+    /// For what needs these jobs, of whose legs some run here: the words with which it would not miss the others.
+    pub(super) fn own_legs<'j>(&self, needs: impl Iterator<Item = &'j Job>) -> Option<String> {
+        let given = &self.submission.part.matrix;
+        let legs = needs.filter(|it| it.condition.is_none()).filter_map(|it| self.legs_here(it));
+        let keys = legs.filter(|(key, own, others)| {
+            !own.is_empty() && !others.is_empty() && !given.contains_key(*key)
+        });
+        let keys = BTreeSet::from_iter(keys.map(|it| it.0));
+        if keys.is_empty() {
+            return None;
+        }
+        // Other jobs with such a key keep their legs.
+        let all = self.pipeline.jobs.iter().filter_map(|it| self.legs_here(it));
+        let own = all.filter(|it| keys.contains(it.0)).map(|(key, own, _)| (key, own));
+        let all = own.chain(given.iter().map(|(key, values)| (key.as_str(), values.clone())));
+        let words = all.flat_map(|(key, values)| {
+            values.into_iter().map(move |value| format!("--matrix {key}={value}"))
+        });
+        let words = Vec::from_iter(BTreeSet::from_iter(words)).join(" ");
+        Some(format!("; `{words}` runs it behind the legs that can run here"))
+    }
+
+    /// The key of its matrix that says where a job runs, the values with which that is here, and the others.
+    fn legs_here<'j>(&self, job: &'j Job) -> Option<(&'j str, Vec<String>, Vec<String>)> {
         let Site::Alone(alone) = self.submission.site else { return None };
-        let (_, key) = need.runs_on.labels.iter().find_map(|it| it.value.split_once("matrix."))?;
-        let key = key.split([' ', '}']).next()?;
-        let is_own = |it: &String| alone.labels.iter().any(|one| one.eq_ignore_ascii_case(it));
-        let (own, others): (BTreeSet<_>, _) = written(need, key).into_iter().partition(is_own);
-        let words = Vec::from_iter(own.iter().map(|value| format!("--matrix {key}={value}")));
-        let helps = !own.is_empty() && !others.is_empty() && self.submission.part.matrix.is_empty();
-        (helps && need.condition.is_none())
-            .then(|| format!("; `{}` runs it behind the legs that can run here", words.join(" ")))
+        let (before, key, after) = job.runs_on.labels.iter().find_map(|it| {
+            let (before, rest) = it.value.split_once("${{")?;
+            let (expression, after) = rest.split_once("}}")?;
+            Some((before, expression.split_once("matrix.")?.1.split(' ').next()?, after))
+        })?;
+        let is_own = |value: &String| {
+            alone.labels.iter().any(|it| it.eq_ignore_ascii_case(&[before, value, after].concat()))
+        };
+        let (own, others) = written(job, key).into_iter().partition(is_own);
+        Some((key, own, others))
     }
 }

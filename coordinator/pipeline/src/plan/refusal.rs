@@ -96,7 +96,7 @@ fn skipped(
     let seen = || is_false(contexts, ancestors);
     Verdict::Skip(match (need, why) {
         (Some(need), _) if unknown.is_some() || holds() => {
-            let hint = results.job(need).and_then(|it| planner.own_legs(it));
+            let hint = planner.own_legs(needs().chain([need]).filter_map(|it| results.job(it)));
             let more = hint.or_else(|| Some(format!("; {}", seen()?)));
             let more = more.as_deref().unwrap_or(remedy(condition));
             return Verdict::LeaveOut(format!(
