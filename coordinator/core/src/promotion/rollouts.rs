@@ -458,6 +458,7 @@ impl Target {
             |it: &mut Stay| it.digest == stay.digest && !it.returned && it.trusted >= stay.trusted;
         if let Some(last) = self.history.pop_if(is_same) {
             (stay.one_way, stay.since) = (stay.one_way || last.one_way, last.since);
+            stay.asked = stay.asked.max(last.asked);
             if last.trusted && !stay.trusted {
                 stay = Stay { one_way: stay.one_way, handle: stay.handle, ..last };
             }

@@ -2,12 +2,13 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use steading_model::{Conclusion, JobId, RunId};
 
 use super::approvals::farm;
 use super::properties::some_cases;
 use crate::testkit::Stage;
-use crate::{Job, RequestStage};
+use crate::{Job, RequestStage, Stay};
 
 /// What workflows are made of. The jobs of a line need all before them. `#` makes a key its own, `@` is what a run deploys,
 /// `%` the group of a job, and `&` that of a call.
@@ -55,6 +56,8 @@ enum Wish {
 struct Submitted {
     id: RunId,
     wish: Wish,
+    /// It promotes what has been rolled back before.
+    knows_better: bool,
     /// The lines that are not planned yet.
     rest: Vec<String>,
     /// Somebody has cancelled it, or a job of it has failed.
@@ -92,8 +95,16 @@ fn workflow() -> impl Strategy<Value = Workflow> {
     )
 }
 
+/// The same cases each time, unless `PROPTEST_CASES` asks for a search.
+fn config() -> ProptestConfig {
+    match std::env::var_os("PROPTEST_CASES") {
+        Some(_) => some_cases(),
+        None => ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(1), ..some_cases() },
+    }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4 * some_cases().cases, ..some_cases() })]
+    #![proptest_config(config())]
 
     #[test]
     fn every_run_ends_and_nothing_goes_unapproved_or_out_of_order(
@@ -181,11 +192,15 @@ impl Week {
                 Wish::Push => !jobs_stay || !keeps(group_of_run) && at + 1 < self.runs.len(),
                 Wish::Promote(_) => true,
                 // What it goes back to was taken back, or one of its other jobs, which ask as any do, was passed.
-                Wish::Rollback(_) => {
-                    ["was returned", "was rolled back", "took its place in its", "newer release"]
-                        .into_iter()
-                        .any(says)
-                }
+                Wish::Rollback(_) => [
+                    "was returned",
+                    "was rolled back",
+                    "took its place in its",
+                    "newer release",
+                    "has deployed there",
+                ]
+                .into_iter()
+                .any(says),
             };
             let has_passed = state.run(run.id).unwrap().conclusion == Some(Conclusion::Success);
             self.check(
@@ -234,7 +249,8 @@ impl Week {
         let (number, jobs) = (self.runs.len(), rest.pop().unwrap());
         self.tell(&format!("admit R{number} {jobs} trust=trusted by=ci {group}"));
         let id = self.stage.state.runs_newest_first().next().unwrap().id;
-        self.runs.push(Submitted { id, wish, rest, is_troubled: false });
+        let knows_better = matches!(wish, Wish::Promote(at) if self.is_returned("production", at));
+        self.runs.push(Submitted { id, wish, knows_better, rest, is_troubled: false });
         true
     }
 
@@ -331,9 +347,7 @@ impl Week {
         self.check(request.is_return() || before.all(has_succeeded), "a leg goes before its turn");
 
         let group_of_run = self.workflow.group_of_run;
-        let history =
-            state.target(project, &it.environment, "app").map_or(&[][..], |it| &it.history);
-        let stay = |at: usize| history.iter().rposition(|it| it.digest.ends_with(RELEASES[at]));
+        let live = self.history(&it.environment).last().map_or("", |it| &it.digest);
         for other in self.begun.iter().filter(|other| other.run != it.run) {
             let (other_job, later) = (state.job(other.job).unwrap(), self.runs[other.run].wish);
             let has_group = |job: &Job| job.definition.concurrency.is_some();
@@ -347,18 +361,30 @@ impl Week {
             let has_deployed = request.release > 0 && has_succeeded(other_job);
             let (is_in_line, is_over) = match (wish, later) {
                 (Wish::Push, _) => (group_of_run > 0, false),
-                (Wish::Promote(own), Wish::Promote(later)) => (
-                    group_of_run == QUEUES,
-                    own < later && stay(later).map(|it| it + 1) == Some(history.len()),
-                ),
-                (Wish::Promote(own), _) => {
-                    (false, stay(own).is_some_and(|at| history[at].returned))
+                (Wish::Promote(own), Wish::Promote(later)) => {
+                    (group_of_run == QUEUES, own < later && live.ends_with(RELEASES[later]))
                 }
+                (Wish::Promote(own), _) => (
+                    false,
+                    !self.runs[it.run].knows_better && self.is_returned(&it.environment, own),
+                ),
                 (Wish::Rollback(_), _) => (group_of_run == QUEUES, false),
             };
             self.check(!is_in_line, "an earlier run goes behind a later one");
             self.check(!(has_deployed && is_over), "what was asked for later is undone");
         }
+    }
+
+    fn history(&self, environment: &str) -> &[Stay] {
+        let state = &self.stage.state;
+        let run = state.runs_newest_first().find_map(|it| it.definition.tenancy.as_ref());
+        state.target(run.unwrap().project, environment, "app").map_or(&[], |it| &it.history)
+    }
+
+    fn is_returned(&self, environment: &str, release: usize) -> bool {
+        let last =
+            self.history(environment).iter().rfind(|it| it.digest.ends_with(RELEASES[release]));
+        last.is_some_and(|it| it.returned)
     }
 
     fn place_of(&self, id: RunId) -> usize {

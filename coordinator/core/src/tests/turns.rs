@@ -51,6 +51,24 @@ fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_r
 }
 
 #[test]
+fn also_where_an_earlier_promotion_has_deployed_the_newer_one_again() {
+    released().tell(&format!(
+        "1s admit R4 check(needed) more {BY_CI}
+         2s admit R5 check(needed) more {BY_CI}
+         3s admit R6 ship(to=staging,digest=c,order=ci) {BY_CI}
+         3s assign job-4 agent-1 job-5 agent-1 job-6 agent-1
+         4s complete L6 success
+         5s complete L4 success
+         5s extend run-4 seen=1 ship(to=staging,digest=c,order=ci)
+         5s assign job-7 agent-1
+         6s complete L7 success
+         7s complete L5 success
+         7s extend run-5 seen=1 ship(to=staging,digest=b,order=ci)
+         7s show job-8  -> cancelled cancelled"
+    ));
+}
+
+#[test]
 fn but_not_to_one_that_was_asked_for_before_it() {
     released().tell(&format!(
         "{}
