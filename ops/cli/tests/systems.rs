@@ -80,6 +80,15 @@ fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other
     run("--matrix os=ubuntu-latest")
         .said("`--matrix os=ubuntu-latest --matrix system=ubuntu` runs");
     assert!(!run(offered).said("| released").out.contains("skipped"));
+
+    place.replace("p.yml", &lint, &job("host", "os: [plan9]"));
+    run("").said("`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` runs");
+    // None that would be cut, nor one that does not help.
+    place.replace("p.yml", "plan9", &"plan9".repeat(20));
+    assert!(!run("").out.contains("--matrix"));
+    place.replace("p.yml", &"plan9".repeat(20), "plan9");
+    place.replace("p.yml", "[ubuntu, macos]", "[macos]");
+    assert!(!run("").out.contains("--matrix"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::fate::{DEPLOYS_TO, RUNS_ON};
 use super::part::written;
 use super::planner::Planner;
+use super::results::Results;
 use super::{Site, Verdict};
 use crate::expression::fold_case;
 use crate::job::OWN_LABELS;
@@ -53,20 +54,34 @@ impl Planner<'_> {
         Ok(Some(Verdict::LeaveOut(format!("{RUNS_ON} `{named}`, which this machine is not{hint}"))))
     }
 
-    /// For what needs these jobs, of whose legs some run here: the words with which it would not miss the others.
-    pub(super) fn own_legs<'j>(&self, needs: impl Iterator<Item = &'j Job>) -> Option<String> {
-        let given = &self.submission.part.matrix;
-        let legs = needs.filter(|it| it.condition.is_none()).filter_map(|it| self.legs_here(it));
-        let keys = legs.filter(|(key, own, others)| {
-            !own.is_empty() && !others.is_empty() && !given.contains_key(*key)
-        });
-        let keys = BTreeSet::from_iter(keys.map(|it| it.0));
+    /// For what needs these jobs, of whose legs some run here: the words with which it would not miss the others. None where
+    /// one of them would still be left out for a reason of its own.
+    pub(super) fn own_legs<'j>(
+        &self,
+        results: &Results<'_>,
+        left_out: impl Iterator<Item = &'j Job>,
+    ) -> Option<String> {
+        let (given, mut keys) = (&self.submission.part.matrix, BTreeSet::new());
+        for need in left_out {
+            match self.legs_here(need).filter(|_| need.condition.is_none()) {
+                Some((key, own, others))
+                    if !own.is_empty() && !others.is_empty() && !given.contains_key(key) =>
+                {
+                    keys.insert(key);
+                }
+                _ if results.left_out_before(need).is_some() => (),
+                _ => return None,
+            }
+        }
         if keys.is_empty() {
             return None;
         }
         // Other jobs with such a key keep their legs.
-        let all = self.pipeline.jobs.iter().filter_map(|it| self.legs_here(it));
-        let own = all.filter(|it| keys.contains(it.0)).map(|(key, own, _)| (key, own));
+        let own = keys.iter().flat_map(|key| self.pipeline.jobs.iter().map(move |job| (*key, job)));
+        let own = own.map(|(key, job)| match self.legs_here(job).filter(|it| it.0 == key) {
+            Some((_, own, _)) => (key, own),
+            None => (key, written(job, key)),
+        });
         let all = own.chain(given.iter().map(|(key, values)| (key.as_str(), values.clone())));
         let words = all.flat_map(|(key, values)| {
             values.into_iter().map(move |value| format!("--matrix {key}={value}"))

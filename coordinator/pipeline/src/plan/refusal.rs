@@ -2,6 +2,8 @@
 //!
 //! Behind a job that was left out the `if` is asked twice: where it would hold had that job gone well, this one is left out, too.
 
+use steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX;
+
 use super::Verdict;
 use super::fate::DEPENDS_ON;
 use super::planner::{Halt, Planner};
@@ -96,12 +98,13 @@ fn skipped(
     let seen = || is_false(contexts, ancestors);
     Verdict::Skip(match (need, why) {
         (Some(need), _) if unknown.is_some() || holds() => {
-            let hint = planner.own_legs(needs().chain([need]).filter_map(|it| results.job(it)));
+            let why = format!("{DEPENDS_ON} `{need}`, which was left out, or a part of it");
+            let left_out = needs().filter(|it| results.is_left_out(it)).chain([need]);
+            let hint = planner.own_legs(results, left_out.filter_map(|it| results.job(it)));
+            // Half of it would be another command.
+            let hint = hint.filter(|it| why.len() + it.len() <= OUTCOME_MESSAGE_BYTES_MAX);
             let more = hint.or_else(|| Some(format!("; {}", seen()?)));
-            let more = more.as_deref().unwrap_or(remedy(condition));
-            return Verdict::LeaveOut(format!(
-                "{DEPENDS_ON} `{need}`, which was left out, or a part of it{more}"
-            ));
+            return Verdict::LeaveOut(why + more.as_deref().unwrap_or(remedy(condition)));
         }
         (Some(need), Some(why)) if asked.is_some() => {
             seen().unwrap_or_else(|| format!("had `{need}` run, {why}"))
