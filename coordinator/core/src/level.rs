@@ -47,10 +47,14 @@ pub const LEVEL_TENTH: u32 = 10;
 /// Deploys keep the order of their legs, promotions and groups, a rollback passes what has not begun, and one that is stuck knows what it leaves.
 pub const LEVEL_ELEVENTH: u32 = 11;
 
+/// From here on a run that was retried does not deploy over one that was asked for after that retry, and where all stay in line none
+/// passes an earlier run that waits at another gate.
+pub(crate) const LEVEL_TWELFTH: u32 = 12;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_ELEVENTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_TWELFTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -3,7 +3,7 @@
 use steading_model::{JobId, ProjectId, Timestamp};
 
 use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay, TargetKey};
-use crate::level::LEVEL_ELEVENTH;
+use crate::level::{LEVEL_ELEVENTH, LEVEL_TWELFTH};
 use crate::rows::{GroupKey, Job, Member, Run};
 use crate::state::{State, Turn};
 
@@ -76,9 +76,12 @@ impl State {
             })
         };
         let group = |run| self.group_of(Member::Run { run }).filter(|it| !it.1.queue_all);
-        let own = self.run(job.run).filter(|it| it.retries == 0 && goes_there(job))?;
+        let own = self.run(job.run).filter(|it| it.retries == 0 || self.is_at(LEVEL_TWELFTH));
+        let own = own.filter(|_| goes_there(job))?;
         let (key, _) = group(own.id)?;
         let later = self.runs_newest_first().take_while(|it| it.id > own.id);
+        // Who retries means to go over what was asked for until then.
+        let later = later.filter(|it| it.retried.or(Some(it.created)) > own.retried);
         let run = later.filter(|it| it.definition.file == own.definition.file).find(|run| {
             self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
                 && group(run.id).is_some_and(|it| it.0 == key)
@@ -106,18 +109,31 @@ impl State {
         }
         let goes_back = |job| self.goes_back(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
-        let all = self.deploy_requests(project).map(|it| it.1);
-        let earlier = all.take_while(|it| it.ballot.number < request.ballot.number);
-        earlier.filter(|it| it.environment == request.environment).find_map(|it| {
-            let run = self.run_of(it.job).filter(|it| it.id != job.run)?;
+        let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
+        self.deploy_requests(project).find_map(|(_, it)| {
+            // Each waits for earlier runs alone, and so none in a circle.
+            let run = self
+                .run_of(it.job)
+                .filter(|it| it.id < job.run || it.id > job.run && !is_by_runs)?;
+            let is_there = it.environment == request.environment;
+            let is_earlier = is_there && it.ballot.number < request.ballot.number;
+            // It waits at an earlier gate, which this run has not. What is ordered has arrived.
+            let may_come = || {
+                !run.complete
+                    && it.order.is_none()
+                    && run.definition.file == *file
+                    && self.legs_of(run.id, &job.definition.key).next().is_none()
+            };
             let asks = it.stage == RequestStage::Asks;
             let is_in =
                 |member, key: &GroupKey| self.group_of(member).is_some_and(|it| it.0 == *key);
-            let by_job =
-                of_job.as_ref().filter(|key| asks && is_in(Member::Job { job: it.job }, key));
+            let by_job = of_job
+                .as_ref()
+                .filter(|key| is_earlier && asks && is_in(Member::Job { job: it.job }, key));
             let (_, group) = by_job.or(of_run.as_ref().filter(|key| {
                 run.id < job.run
                     && (asks || !run.is_started())
+                    && (is_earlier || is_by_runs && (is_there || may_come()))
                     && is_in(Member::Run { run: run.id }, key)
             }))?;
             let number = it.ballot.number;

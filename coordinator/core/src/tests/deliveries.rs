@@ -1,4 +1,4 @@
-//! Runs of any workflow that deploys, with approvals, failures and cancels in any order: what must hold of their order.
+//! Runs of any workflow that deploys, with approvals, failures, cancels and retries in any order: what must hold of their order.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -31,6 +31,10 @@ const QUEUES: usize = 3;
 const RELEASES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 const RUNS_MAX: usize = 1 + crate::limits::GROUP_PENDING_MAX;
+/// After so long the ids of requests are forgotten, of which the farm keeps few here. A retry comes then.
+const FORGOTTEN_S: u64 = 100_000;
+/// So that no approval is waited for in vain.
+const RETRIES_MAX: u32 = 4;
 const STEPS_TO_THE_END_MAX: usize = 300;
 
 #[derive(Clone, Debug)]
@@ -58,8 +62,13 @@ struct Submitted {
     wish: Wish,
     /// It promotes what has been rolled back before.
     knows_better: bool,
-    /// The lines that are not planned yet.
-    rest: Vec<String>,
+    /// When it was submitted, or retried.
+    asked: u64,
+    /// Which of [`Workflow::parts`] it has.
+    file: usize,
+    /// The lines of its workflow, and how many of them are planned.
+    lines: Vec<String>,
+    planned: usize,
     /// Somebody has cancelled it, or a job of it has failed.
     is_troubled: bool,
 }
@@ -70,6 +79,9 @@ struct Begun {
     job: JobId,
     /// Its place in [`Week::runs`].
     run: usize,
+    /// What its run had as that then.
+    asked: u64,
+    is_retry: bool,
     key: String,
     environment: String,
 }
@@ -154,20 +166,20 @@ impl Week {
         self.tell(&format!("assign {} agent-1", self.stage.state.queued()[0].id));
         meanwhile.into_iter().for_each(|line| self.tell(line));
         self.complete(0, true);
-        // Its request is forgotten.
-        self.seconds += 100_000;
+        self.seconds += FORGOTTEN_S;
     }
 
     /// Whether something was done.
     fn step(&mut self, kind: u8, which: usize) -> bool {
-        match kind % 32 {
+        match kind % 36 {
             0..=6 => self.assign(which),
             7..=12 => self.complete(which, true),
             13..=18 => self.plan(which),
             19..=23 => self.approve(which),
             24..=29 => self.submit(which),
             30 => self.complete(which, false),
-            _ => self.cancel(which),
+            31 => self.cancel(which),
+            _ => self.retry(which),
         }
     }
 
@@ -188,8 +200,10 @@ impl Week {
                 state.jobs_of(run.id).filter_map(Job::outcome).map(|it| &it.message),
             );
             let says = |why: &str| whys.iter().any(|it| it.contains(why));
+            let is_last =
+                at + 1 == self.runs.len() && self.runs.iter().all(|it| it.asked <= run.asked);
             let may_be_lost = match run.wish {
-                Wish::Push => !jobs_stay || !keeps(group_of_run) && at + 1 < self.runs.len(),
+                Wish::Push => !jobs_stay || !keeps(group_of_run) && !is_last,
                 Wish::Promote(_) => true,
                 // What it goes back to was taken back, or one of its other jobs, which ask as any do, was passed.
                 Wish::Rollback(_) => [
@@ -214,7 +228,6 @@ impl Week {
         assert!(holds, "{otherwise}, after\n{}", self.story);
     }
 
-    /// The last line first.
     fn lines(&self, file: usize, wish: Wish) -> Vec<String> {
         let (deploys, order, needed) = match wish {
             Wish::Push => (String::new(), "", "needed"),
@@ -224,15 +237,18 @@ impl Week {
             }
         };
         let Workflow { parts, group_of_jobs, group_of_calls, .. } = &self.workflow;
-        let parts = parts[file].iter().enumerate();
+        // Both files have the same key for the same part.
+        let parts = &parts[file];
+        let before = |at| parts[..at].iter().filter(|it| **it == parts[at]).count();
+        let key = |at| format!("{}{}", parts[at], before(at));
         let all =
-            Vec::from_iter(parts.map(|(at, it)| PARTS[*it].replace('#', &format!("{file}{at}"))));
+            Vec::from_iter((0..parts.len()).map(|at| PARTS[parts[at]].replace('#', &key(at))));
         // What is ordered is for one environment.
         let all = all.join("\n").replace("production,@", &format!("production,@,{order}"));
         let all = all.replace('@', &deploys).replace("needed", needed);
         let all = all.replace('%', &GROUPS[*group_of_jobs].replace('G', "jobs"));
         let all = all.replace('&', &GROUPS[*group_of_calls].replace('G', "calls"));
-        all.replace('\n', " more\n").lines().rev().map(str::to_owned).collect()
+        all.replace('\n', " more\n").lines().map(str::to_owned).collect()
     }
 
     fn submit(&mut self, which: usize) -> bool {
@@ -245,12 +261,49 @@ impl Week {
             at => Wish::Rollback(at - 5),
         };
         let group = GROUPS[self.workflow.group_of_run].replace('G', "runs").replace(',', " ");
-        let mut rest = self.lines(usize::from(which / 8 % 4 == 3), wish);
-        let (number, jobs) = (self.runs.len(), rest.pop().unwrap());
+        let file = usize::from(which / 8 % 4 == 3);
+        let lines = self.lines(file, wish);
+        let (number, jobs) = (self.runs.len(), &lines[0]);
         self.tell(&format!("admit R{number} {jobs} trust=trusted by=ci {group}"));
         let id = self.stage.state.runs_newest_first().next().unwrap().id;
-        let knows_better = matches!(wish, Wish::Promote(at) if self.is_returned("production", at));
-        self.runs.push(Submitted { id, wish, knows_better, rest, is_troubled: false });
+        let (knows_better, asked, is_troubled) = (self.knows_better(wish), self.seconds, false);
+        self.runs.push(Submitted {
+            id,
+            wish,
+            knows_better,
+            asked,
+            file,
+            lines,
+            planned: 1,
+            is_troubled,
+        });
+        true
+    }
+
+    fn knows_better(&self, wish: Wish) -> bool {
+        matches!(wish, Wish::Promote(at) if self.is_returned("production", at))
+    }
+
+    /// Not of a rollback, which the service refuses, nor of one that has come to a call: its lock is the planner's matter.
+    fn retry(&mut self, which: usize) -> bool {
+        let state = &self.stage.state;
+        let retries: u32 = state.runs_newest_first().map(|it| it.retries).sum();
+        let may = |it: &&Submitted| {
+            retries < RETRIES_MAX
+                && !matches!(it.wish, Wish::Rollback(_))
+                && state.run(it.id).unwrap().conclusion.is_some_and(|it| it != Conclusion::Success)
+                && state.jobs_of(it.id).all(|it| it.definition.locks().is_none())
+        };
+        let Some(id) = pick(self.runs.iter().filter(may).map(|it| it.id), which) else {
+            return false;
+        };
+        self.approved.retain(|job| state.job(*job).is_some_and(|it| it.run != id));
+        self.seconds += FORGOTTEN_S;
+        self.tell(&format!("retry {id} Q{}", self.seconds));
+        let at = self.place_of(id);
+        let knows_better = self.knows_better(self.runs[at].wish);
+        let run = &mut self.runs[at];
+        (run.asked, run.knows_better, run.is_troubled) = (self.seconds, knows_better, false);
         true
     }
 
@@ -261,7 +314,10 @@ impl Week {
         let at = self.place_of(run.id);
         let has_passed = |it| has_succeeded(it) && !state.is_lost_lock(it);
         let jobs = match run.cancel.is_none() && state.jobs_of(run.id).all(has_passed) {
-            true => self.runs[at].rest.pop().unwrap_or_default(),
+            true => {
+                let Submitted { lines, planned, .. } = &mut self.runs[at];
+                lines.get(*planned).inspect(|_| *planned += 1).cloned().unwrap_or_default()
+            }
             false if run.counts.unfinished() > 0 => "more".to_owned(),
             false => String::new(),
         };
@@ -327,7 +383,9 @@ impl Week {
         {
             let (key, environment) =
                 (job.definition.key.clone(), deploy.definition.environment.clone());
-            let begun = Begun { job: id, run: self.place_of(job.run), key, environment };
+            let run = self.place_of(job.run);
+            let (asked, is_retry) = (self.runs[run].asked, state.run(job.run).unwrap().retries > 0);
+            let begun = Begun { job: id, run, asked, is_retry, key, environment };
             self.judge(job, &begun);
             self.begun.push(begun);
         }
@@ -353,23 +411,30 @@ impl Week {
             let has_group = |job: &Job| job.definition.concurrency.is_some();
             let shares_a_group = group_of_run > 0 || has_group(job) && has_group(other_job);
             self.check(!shares_a_group || other_job.lease().is_none(), "two go at once");
-            if other.run < it.run || (&other.key, &other.environment) != (&it.key, &it.environment)
-            {
+            let is_later = other.run > it.run && other.asked > it.asked;
+            if !is_later || (&other.key, &other.environment) != (&it.key, &it.environment) {
                 continue;
             }
             // A later run has been here.
             let has_deployed = request.release > 0 && has_succeeded(other_job);
+            // What is ordered keeps no place for the jobs behind it; neither a return nor a call waits for a gate that it has not.
+            let is_alike = self.runs[it.run].file == self.runs[other.run].file;
+            let queues = group_of_run == QUEUES && is_alike;
+            let is_call = other.key.contains('/');
             let (is_in_line, is_over) = match (wish, later) {
+                (Wish::Push, _) if group_of_run == QUEUES && is_call => (is_alike, false),
                 (Wish::Push, _) => (group_of_run > 0, false),
                 (Wish::Promote(own), Wish::Promote(later)) => {
-                    (group_of_run == QUEUES, own < later && live.ends_with(RELEASES[later]))
+                    (queues, own < later && live.ends_with(RELEASES[later]))
                 }
                 (Wish::Promote(own), _) => (
                     false,
                     !self.runs[it.run].knows_better && self.is_returned(&it.environment, own),
                 ),
-                (Wish::Rollback(_), _) => (group_of_run == QUEUES, false),
+                (Wish::Rollback(_), _) => (queues, false),
             };
+            // A retry goes on where it was, which may be further than the one before it is.
+            let is_in_line = is_in_line && !other.is_retry;
             self.check(!is_in_line, "an earlier run goes behind a later one");
             self.check(!(has_deployed && is_over), "what was asked for later is undone");
         }

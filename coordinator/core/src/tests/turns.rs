@@ -220,6 +220,27 @@ fn where_all_stay_in_line_none_passes_one_that_asks() {
 }
 
 #[test]
+fn where_all_stay_in_line_none_passes_one_that_waits_at_a_gate_which_it_has_not() {
+    farm().tell(&format!(
+        "0s environment canary approvals=1 of=ada \n 0s environment production approvals=1 of=ada
+         1s admit R1 try(to=canary,needed) more {BY_CI} group=g queues
+         2s admit R2 ship(to=production,group=j,queues) {BY_CI} group=g queues
+         3s approve 2 by=ada
+         3s show wait job-2 agent-1  -> request-2 for `production`: request-1 comes first, in concurrency group `g`
+         4s approve 1 by=ada
+         4s assign job-1 agent-1
+         5s complete L1 success
+         5s extend run-1 seen=1 ship(to=production,group=j,queues)
+         5s show wait job-2 agent-1  -> request-2 for `production`: request-3 comes first, in concurrency group `g`
+         6s approve 3 by=ada
+         6s show queue               -> job-3
+         6s assign job-3 agent-1
+         7s complete L2 success
+         7s show queue               -> job-2"
+    ));
+}
+
+#[test]
 fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
     farm().tell(&format!(
         "0s environment canary wait=1h \n 0s environment production
@@ -234,6 +255,29 @@ fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
          2h show why job-3  -> run-2, later in its concurrency group, has deployed there: `stead retry` asks anew
          2h show queue      -> job-4"
     ));
+}
+
+#[test]
+fn a_retry_goes_over_what_was_asked_for_before_it_and_not_after() {
+    let retry = "retry run-1 Q2 \n 3s extend run-1 r=2 seen=0 more";
+    let later = format!(
+        "admit R2 ship(to=production) {BY_CI} group=g \n 3s assign job-2 agent-1 \n 3s complete L1 success"
+    );
+    for (first, second, queue) in [(&*later, retry, "job-3 job-4"), (retry, &later, "job-4")] {
+        farm().tell(&format!(
+            "0s environment canary wait=1h \n 0s environment production \n 0s environment staging
+             1s admit R1 try(to=canary,needed) more {BY_CI} group=g
+             1s cancel run-1 Q1
+             2s {first}
+             4s {}
+             2h review
+             2h assign job-1 agent-1
+             2h complete L2 success
+             2h extend run-1 r=3 seen=1 ship(to=production) other(to=staging)
+             2h show queue      -> {queue}",
+            second.replace("3s", "4s")
+        ));
+    }
 }
 
 #[test]
