@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5, CTest 4.4, googletest 1.18, nextest 0.9, Gradle 9.3, doctest 2.5,
-    /// TAP::Formatter::JUnit 0.11, unittest-xml-reporting 4.0, ruff 0.17 and mocha-junit-reporter 2.2.
+    /// TAP::Formatter::JUnit 0.11, unittest-xml-reporting 4.0, ruff 0.17, vitest 5.1 and mocha-junit-reporter 2.2.
     #[test]
     fn reports_are_read_as_their_runners_mean_them_and_half_a_file_counts() {
         let (fails, passes) = (
@@ -358,6 +358,12 @@ mod tests {
                 r#"<testsuite name="a"><testsuite name="b"><testcase classname="test" name="x"/></testsuite><testcase classname="test" name="x"/></testsuite>"#,
                 true,
                 "a|x||0|passed|; a b|x||0|passed|",
+            ),
+            (
+                r#"<testsuites name="vitest tests"><testcase name="ran" time="0.000004"/><testcase name="left" time="0"/>
+                   <testcase name="unread" time="0"><failure message="no"/></testcase></testsuites>"#,
+                false,
+                "|ran||4|passed|; |unread||0|failed|no",
             ),
             (
                 r#"<testsuite name="Root Suite" file="/w/a.js"/><testsuite name="s"><testcase name="x"/></testsuite>"#,

@@ -80,12 +80,14 @@ struct Suites {
     /// Since one began or ended.
     has_tests: bool,
     is_of_gotestsum: bool,
+    is_of_vitest: bool,
 }
 
 impl Suites {
     /// Of an element outside tests. The test, where it is one.
     fn begin(&mut self, tag: &BytesStart<'_>) -> Option<Case> {
         match tag.name().as_ref() {
+            b"testsuites" => self.is_of_vitest = attribute(tag, "name") == "vitest tests",
             b"testsuite" => {
                 // Each of its tests gets them.
                 let [name, file] = ["name", "file"].map(|name| {
@@ -104,8 +106,10 @@ impl Suites {
                 let (is_skipped, is_of_ctest) =
                     (matches!(&*status, "notrun" | "disabled"), status == "fail");
                 let has_run = attribute(tag, "result") == "completed";
+                let is_left_out = self.is_of_vitest && attribute(tag, "time") == "0";
                 return Some(Case {
                     test,
+                    is_left_out,
                     depth,
                     is_skipped,
                     is_of_ctest,
@@ -155,6 +159,8 @@ struct Case {
     /// Of the elements that are open.
     depth: usize,
     is_skipped: bool,
+    /// Unless it has failed: `findings/vitest-junit-passes-what-bail-left-out.sh`.
+    is_left_out: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,
     /// Its message only says how the program ended.
@@ -230,8 +236,8 @@ impl Case {
         if self.is_skipped && !(self.has_run && self.test.failed) {
             return None;
         }
-        // So pytest tells of the test in which it was interrupted.
-        if self.test.name.is_empty() && !self.test.failed {
+        // Without a name pytest tells of the test in which it was interrupted.
+        if (self.is_left_out || self.test.name.is_empty()) && !self.test.failed {
             return None;
         }
         if matches!(&self.failures[..], [it] if it.text.trim() == STOPPED_BY_MESON) {
