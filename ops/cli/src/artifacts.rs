@@ -14,8 +14,10 @@ use crate::args;
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
+use crate::find::repository_of;
 use crate::follow::list_artifacts;
 use crate::out;
+use crate::played::git;
 use crate::reach::{Reach, run_before, run_id};
 use crate::runs::or_newest;
 use crate::signals::Signals;
@@ -131,12 +133,15 @@ pub(crate) async fn fetch(
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         return Err(Failure::usage(format!("{run} has no artifact `{name}`; it has: {names}")));
     }
+    if name.is_none() {
+        wanted.iter().try_for_each(|it| check_unasked(dir, &it.name))?;
+    }
     let mut fetched = Vec::new();
     for artifact in wanted {
         let dest = dir.join(folder_of(&artifact.name)?);
-        let made = std::fs::create_dir_all(dir);
-        made.with_context(|| format!("cannot make `{}` for artifacts", dir.display()))
-            .map_err(Failure::of_named)?;
+        let made =
+            make(dir).with_context(|| format!("cannot make `{}` for artifacts", dir.display()));
+        made.map_err(Failure::of_named)?;
         let what = format!("cannot fetch the artifact `{}`", clean(&artifact.name));
         let other_files =
             write_out(blobs, artifact, dest.clone()).await.map_err(|it| not_written(it, what))?;
@@ -144,6 +149,33 @@ pub(crate) async fn fetch(
         fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
     }
     Ok(fetched)
+}
+
+/// A new one within a checkout is hidden from git: else what is fetched would be in the source of the next run.
+fn make(dir: &Path) -> std::io::Result<()> {
+    let is_new = !dir.exists();
+    std::fs::create_dir_all(dir)?;
+    if is_new && repository_of(&dir.canonicalize()?).is_some() {
+        std::fs::write(dir.join(".gitignore"), "*\n")?;
+    }
+    Ok(())
+}
+
+/// A job chooses the name, and may be a stranger's: it must not be that of sources, nor of settings that programs obey.
+fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
+    let Ok(dir) = dir.canonicalize() else { return Ok(()) };
+    let home = || std::env::home_dir()?.canonicalize().ok();
+    let has_settings = dir.join(".git").exists() || home().as_ref() == Some(&dir);
+    let tracked = || git(&dir, &["--literal-pathspecs", "ls-files", "--", name]);
+    let what = match name.starts_with('.') && has_settings {
+        true => "be among settings",
+        false if tracked().is_some_and(|it| !it.is_empty()) => "go over files that git tracks",
+        false => return Ok(()),
+    };
+    Err(Failure::usage(format!(
+        "the artifact `{}` would {what}\n  hint: say another folder, or give `stead artifacts get` its name",
+        clean(name)
+    )))
 }
 
 /// Something of a person's stands where a tree is to go. Only files are written over.
@@ -228,12 +260,16 @@ fn files_in(dir: &Path) -> std::io::Result<u64> {
 }
 
 /// The artifact's name as the name of one folder: it comes from a job, and must not
-/// lead out of where artifacts are put.
+/// lead out of where artifacts are put, nor make that a repository with hooks of its own.
 pub fn folder_of(name: &str) -> Result<&Path, Failure> {
     let path = Path::new(name);
     let mut parts = path.components();
     match (parts.next(), parts.next()) {
-        (Some(Component::Normal(_)), None) if !name.contains('/') => Ok(path),
+        (Some(Component::Normal(_)), None)
+            if !name.contains('/') && !name.eq_ignore_ascii_case(".git") =>
+        {
+            Ok(path)
+        }
         _ => Err(Failure::Farm(anyhow::anyhow!(
             "the artifact `{}` has a name that no folder can have",
             clean(name)
@@ -257,7 +293,7 @@ mod tests {
         for name in ["dist", "a b", "..x"] {
             assert!(folder_of(name).is_ok(), "{name}");
         }
-        for name in ["", ".", "..", "/etc", "a/b", "../x", "a/"] {
+        for name in ["", ".", "..", "/etc", "a/b", "../x", "a/", ".git", ".Git"] {
             assert!(folder_of(name).is_err(), "{name}");
         }
     }

@@ -1,5 +1,6 @@
 //! Artifacts where the inputs of their actions decide, as in GitHub's own.
 
+use crate::checkout::{commit, git, repository};
 use crate::support::{Place, Said};
 
 /// Uploads `one` and `two`, or only the first; downloads them with each of these, and says what is
@@ -16,6 +17,29 @@ const DOWNLOADS: [(&str, &str, &str); 7] = [
 
 const FOUND: [&str; 7] =
     ["f-one", "one/f-one", "one/f-one two/f-two", "f-one", "one/f-one", "f-two", "f-one f-two"];
+
+#[test]
+fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named() {
+    let place = repository();
+    place.write("src/f", "mine");
+    let upload = "{uses: actions/upload-artifact@v7, with: {name: '${{ vars.NAME }}', path: f}}";
+    place.write(
+        "p.yml",
+        format!(
+            "on: push\njobs:\n  a: {{runs-on: host, steps: [run: echo -n theirs > f, {upload}]}}"
+        ),
+    );
+    commit(&place, "two");
+    let get = |more: &[&str]| place.run(&[&["artifacts", "get"], more].concat());
+    for (name, why) in [(".tool", "be among settings"), ("src", "go over files that git tracks")] {
+        place.run(&["run", "p.yml", "--var", &format!("NAME={name}")]).ended(0);
+        get(&["--dir", "."]).ended(2).said(why);
+        get(&["--dir", "new/artifacts"]).ended(0);
+        assert_eq!(git(&place, &["status", "--porcelain"]), "");
+    }
+    get(&["src", "--dir", "."]).ended(0);
+    assert_eq!(std::fs::read_to_string(place.path().join("src/f")).unwrap(), "theirs");
+}
 
 #[test]
 fn an_artifact_alone_has_no_folder_of_its_own_since_release_5() {
