@@ -331,6 +331,10 @@ impl Link {
             due.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 due.tick().await;
+                // Whoever starts next knows only the new address: if that is wrong, it is to show now.
+                if self.candidates().iter().all(|it| it.endpoint != place.endpoint) {
+                    return Status::unavailable("the peer has another address");
+                }
                 match timeout(PING_MAX, self.ping(me, &mut client, place)).await {
                     Ok(Ok(())) => (),
                     Ok(Err(status)) => return status,

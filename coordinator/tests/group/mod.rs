@@ -116,6 +116,24 @@ async fn a_replica_is_replaced_by_another_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() {
+    let place = Place::new();
+    let [a, b, c] = place.three().await;
+    c.stop().await;
+    let (rest, c) = ([a, b], place.restart_astray("c").await);
+    until("its silence", async || {
+        let status = rest[leader(&rest).await].status().await.ok()?;
+        let it = &status.members[2];
+        (it.endpoint == place.endpoint("nowhere") && it.silent_ms > 2_000).then_some(())
+    })
+    .await;
+    c.stop().await;
+    let c = place.restart("c").await;
+    rest[leader(&rest).await].voters("all to answer", &[1, 2, 3]).await;
+    stop([vec![c], rest.into()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_removed_hands_over_first() {
     let place = Place::new();
     let [a, b, c] = place.three().await;

@@ -101,6 +101,17 @@ impl Place {
         join: &[String],
         origin: &Path,
     ) -> anyhow::Result<Member> {
+        Member::start(self.endpoint(name), self.config(name, join, origin)).await
+    }
+
+    /// Starts what is there again, where it was, but it says that it is elsewhere.
+    pub(crate) async fn restart_astray(&self, name: &str) -> Member {
+        let mut config = self.config(name, &[], &self.dir.path().join("origin"));
+        config.advertise = Some(self.endpoint("nowhere"));
+        Member::start(self.endpoint(name), config).await.unwrap()
+    }
+
+    fn config(&self, name: &str, join: &[String], origin: &Path) -> Config {
         let mut config = Config::new(self.data(name));
         // However full the disk is that tests run on.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
@@ -108,7 +119,7 @@ impl Place {
         config.advertise = Some(self.endpoint(name));
         config.join = join.to_vec();
         config.object_store = Some(ObjectStore::from_text(&origin.display().to_string()));
-        Member::start(config).await
+        config
     }
 }
 
@@ -121,13 +132,12 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    async fn start(config: Config) -> anyhow::Result<Self> {
+    async fn start(endpoint: String, config: Config) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
-        let endpoint = config.advertise.clone().unwrap();
         let path = PathBuf::from(endpoint.strip_prefix("unix:").unwrap());
         let _ = std::fs::remove_file(&path);
         let stop = CancellationToken::new();
