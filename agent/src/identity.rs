@@ -39,7 +39,7 @@ pub async fn identity(
     }
     let token = token.map(str::parse::<JoinToken>).transpose().context("read the join token")?;
     let join = async |token: &JoinToken| {
-        let joined = tls::join(&secure, token, name, dir, Vec::new()).await;
+        let joined = tls::join_as_agent(&secure, token, name, dir).await;
         Ok::<_, tls::EnrollError>(joined?.identity)
     };
     let (known, over) = match known {

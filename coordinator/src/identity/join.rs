@@ -68,6 +68,11 @@ impl JoinService {
                  --role client`, or `--role admin`"
             )));
         }
+        if request.is_agent && matches!(role, Role::Client | Role::Admin) {
+            return Err(Status::permission_denied(
+                "the token is for `stead login`; an agent takes one of `stead token create --role agent`",
+            ));
+        }
         let authority = self.requested_authority(role, &request)?;
         let redeem = Proposal::RedeemToken {
             id: request.token_id.clone(),

@@ -51,6 +51,8 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let words = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "agent", "--user", "self"];
     let named = [&words[..], &["--name", "a"]].concat();
     place.run(&named).ended(2).said("stead token create --role agent");
+    let of_admin = farm.token(&["--role", "admin"]);
+    place.run(&[&named[..], &["--join", &of_admin]].concat()).ended(2).said("is for `stead login`");
     let first = Running(place.stead(&[&named[..], &["--join", &token]].concat()).spawn().unwrap());
     place.write(
         "work/ci.yml",

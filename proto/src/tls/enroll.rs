@@ -63,8 +63,13 @@ pub enum EnrollError {
 impl EnrollError {
     /// Whether a coordinator has answered [`expired`], which says what to do.
     pub fn is_expired(&self) -> bool {
-        matches!(self, Self::Refused(status) if status.metadata().contains_key(EXPIRED))
+        matches!(self, Self::Refused(status) if says_expired(status))
     }
+}
+
+/// Whether it is [`expired`]: what happened, a colon, and what to do.
+pub fn says_expired(status: &Status) -> bool {
+    status.metadata().contains_key(EXPIRED)
 }
 
 /// What a coordinator answers to a certificate whose time is over, and that it does not renew.
@@ -111,6 +116,21 @@ pub async fn join(
     let (name, authority_csr) = (name.to_owned(), authority_csr.into());
     enroll(endpoints, token, dir, v1::JoinRequest { name, authority_csr, ..Default::default() })
         .await
+}
+
+/// The same for an agent, on whose machine no person's key must lie.
+///
+/// # Errors
+///
+/// [`EnrollError`].
+pub async fn join_as_agent(
+    endpoints: &[String],
+    token: &JoinToken,
+    name: &str,
+    dir: &Path,
+) -> Result<Joined, EnrollError> {
+    let who = v1::JoinRequest { name: name.to_owned(), is_agent: true, ..Default::default() };
+    enroll(endpoints, token, dir, who).await
 }
 
 /// The same for a person, whose certificate no agent's must replace.

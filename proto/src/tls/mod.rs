@@ -29,8 +29,8 @@ pub use connect::{
 };
 pub use connection::{Connection, Peer};
 pub use enroll::{
-    EnrollError, Joined, expired, is_due, is_over, is_stranger, is_untimely, join, keep, log_in,
-    renew, request_for, to_pem,
+    EnrollError, Joined, expired, is_due, is_over, is_stranger, is_untimely, join, join_as_agent,
+    keep, log_in, renew, request_for, says_expired, to_pem,
 };
 pub use files::{FilesError, IdentityFiles};
 pub use guest::{audience_of, exchange};
