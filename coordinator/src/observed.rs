@@ -18,6 +18,11 @@ pub fn describe() {
         ),
         ("steading_voters", Unit::Count, "Coordinators that vote, as the leader knows them."),
         ("steading_voters_silent", Unit::Count, "Those of them that do not answer the leader."),
+        (
+            "steading_log_ahead_seconds",
+            Unit::Seconds,
+            "By how much the time in the log is ahead of the leader's clock: it stands still for so long.",
+        ),
         ("steading_jobs_queued", Unit::Count, "Jobs that wait for an agent."),
         ("steading_jobs_running", Unit::Count, "Jobs that agents have."),
         (

@@ -152,6 +152,16 @@ tests:
       - {eval_time: 100m, alertname: SteadingCertificateEnds}
   - interval: 1m
     input_series:
+      - {series: 'steading_log_ahead_seconds{instance="a"}', values: '900-60x15 0x9'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: SteadingTimeStandsStill
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: 'The time of the farm is ahead of its clocks, and stands still', runbook: ops/runbooks/certificate.md}
+      - {eval_time: 16m, alertname: SteadingTimeStandsStill}
+  - interval: 1m
+    input_series:
       - {series: 'steading_coordinator_ready{instance="a"}', values: '0x9 1x20'}
     alert_rule_test:
       - eval_time: 8m

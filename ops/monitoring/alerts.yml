@@ -134,6 +134,13 @@ groups:
         annotations:
           summary: '{{ $value | humanize }} attempts lost their machines within an hour'
           runbook: ops/runbooks/preemptions.md
+      - alert: SteadingTimeStandsStill
+        expr: 'max(steading_log_ahead_seconds) > 60'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The time of the farm is ahead of its clocks, and stands still'
+          runbook: ops/runbooks/certificate.md
       - alert: SteadingCertificateEnds
         expr: 'steading_certificate_life_left_ratio < 0.2'
         for: 1h

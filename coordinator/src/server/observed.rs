@@ -71,6 +71,8 @@ impl Coordinator {
         gauge!("steading_jobs_queued").set(count(state.queue_len()));
         gauge!("steading_jobs_running").set(count(state.leased().count()));
         gauge!("steading_queue_age_seconds").set(waited_ms as f64 / 1e3);
+        let ahead_ms = state.now().as_ms().saturating_sub(now_ms());
+        gauge!("steading_log_ahead_seconds").set(if leads { ahead_ms as f64 / 1e3 } else { 0.0 });
         let connected = parts.sessions.connected();
         let meant = state.agents().filter(|agent| !agent.removed && !agent.retired);
         let (here, away): (Vec<_>, Vec<_>) =
