@@ -6,6 +6,7 @@ use steading_model::Digest;
 use steading_model::limits::FROZEN_MS_MAX;
 use steading_proto::v1::claim_action_response::{Build, Decision, Failed, Published};
 use steading_proto::v1::resolve_claim_request::{Abandoned, Resolution};
+use steading_proto::v1::step_progress::Status;
 use steading_proto::v1::{ClaimActionRequest, Lease, ResolveClaimRequest};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -24,8 +25,8 @@ const DECIDED_WITHIN: Duration = Duration::from_millis(500);
 pub struct Claims {
     pub agents: Agents,
     pub lease: Lease,
-    /// Whether a step waits for another job now.
-    pub waits: watch::Sender<bool>,
+    /// What the step waits for now, if anything.
+    pub waits: watch::Sender<Option<Status>>,
 }
 
 /// What was decided.
@@ -63,7 +64,7 @@ impl Claims {
         });
         let tell = async {
             tokio::time::sleep(DECIDED_WITHIN).await;
-            self.waits.send_replace(true);
+            self.waits.send_replace(Some(Status::Waiting));
             std::future::pending().await
         };
         let answer = tokio::select! {
@@ -71,7 +72,7 @@ impl Claims {
             answer = ask => Some(answer),
             never = tell => never,
         };
-        self.waits.send_if_modified(std::mem::take);
+        self.waits.send_if_modified(|it| it.take().is_some());
         let Some(answer) = answer else { return Decided::Cancelled };
         let decision = match answer {
             Ok(answer) => answer.decision,

@@ -19,6 +19,7 @@ use steading_cas::client::Actions;
 use steading_cas::tree;
 use steading_cas::{BlobsError, Store, remove_tree};
 use steading_model::{Digest, DigestFunction};
+use steading_proto::v1::step_progress::Status;
 use tokio_util::sync::CancellationToken;
 
 use super::claim::Decided;
@@ -98,10 +99,15 @@ async fn run_in_scratch(
     };
     let (last, ended) = (context.behind.and_then(|behind| behind.last.clone()), cancel.clone());
     let is_in_row = last.as_ref().is_some_and(|last| last.ahead.has_just_served());
+    let waits = context.claims.as_ref().map(|it| it.waits.clone());
     let begin = move || {
         let has_network = asked.spec.network_max_age_s.is_some();
         let support = isolation::support(&program, &platform, &scratch);
-        let key = key(&asked, &platform, &store, &support, &ended)?;
+        let told = waits.filter(|_| !platform.is_known());
+        told.iter().for_each(|it| _ = it.send_replace(Some(Status::ReadsTools)));
+        let key = key(&asked, &platform, &store, &support, &ended);
+        told.iter().for_each(|it| _ = it.send_replace(None));
+        let key = key?;
         let served = (asked.spec.whole && !has_network)
             .then(|| servers::served(supervisor, &key.words))
             .flatten();

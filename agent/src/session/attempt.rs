@@ -321,7 +321,7 @@ async fn run_steps(
         return end;
     }
     let path = environment.get("PATH").cloned().unwrap_or_default();
-    let (waits, has_waited) = tokio::sync::watch::channel(false);
+    let (waits, has_waited) = tokio::sync::watch::channel(None);
     let host = Host {
         supervisor,
         containers,
@@ -373,7 +373,7 @@ async fn run_steps(
     if !whole && end.conclusion == Conclusion::Success {
         end.conclusion = Conclusion::Cancelled;
     }
-    end.lost |= held.refused.is_cancelled() && !whole;
+    end.lost |= held.refused.is_cancelled() && (!whole || end.has_cut_step());
     stored.finish(held, logs).await;
     end
 }

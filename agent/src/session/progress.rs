@@ -24,10 +24,10 @@ impl Agent {
         let _ = self.progress.try_send((held.lease, step));
     }
 
-    /// Tells whether the step that is under way waits for another job. No other runs beside one that is cached.
-    pub(super) async fn tell_waits(&self, held: &Held, mut waits: watch::Receiver<bool>) {
+    /// Tells what the step that is under way waits for. No other runs beside one that is cached.
+    pub(super) async fn tell_waits(&self, held: &Held, mut waits: watch::Receiver<Option<Status>>) {
         while waits.changed().await.is_ok() {
-            let status = if *waits.borrow_and_update() { Status::Waiting } else { Status::Running };
+            let status = waits.borrow_and_update().unwrap_or(Status::Running);
             let open = held.progress().steps.into_iter().rfind(|it| it.status() != Status::Done);
             if let Some(step) = open.filter(|step| step.status() != status) {
                 self.tell_step(held, v1::StepProgress { status: status.into(), ..step });

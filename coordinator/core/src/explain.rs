@@ -253,8 +253,9 @@ impl State {
         // Who has left may come back, and is away like those who are not connected.
         let taking: Vec<&Agent> =
             able.iter().copied().filter(|agent| agent.retired || agent.takes_work()).collect();
-        if taking.is_empty() {
-            return Wait::NotTaking { agents: names(&able) };
+        if taking.iter().all(|agent| agent.retired) {
+            let resting = Vec::from_iter(able.into_iter().filter(|agent| !agent.retired));
+            return Wait::NotTaking { agents: names(&resting) };
         }
         let is_here =
             |agent: &&Agent| !agent.retired && connected.contains(&(agent.id, agent.incarnation));

@@ -273,8 +273,10 @@ fn of_job(
         key: job.definition.key.clone(),
         name: job.definition.name.clone(),
         state: said,
-        // Nobody is waited for who has left, though such a job is never given up.
-        hopeless: wait.is_some_and(|wait| wait.is_hopeless() || matches!(wait, Wait::Left { .. })),
+        // Nobody is waited for who has left or was told to rest, though such a job is never given up.
+        hopeless: wait.is_some_and(|wait| {
+            wait.is_hopeless() || matches!(wait, Wait::Left { .. } | Wait::NotTaking { .. })
+        }),
         attempts,
         stale_results: stale.map_or(0, |stale| stale.count),
         stale_attempt: stale.map_or(0, |stale| stale.attempt),

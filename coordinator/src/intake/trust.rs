@@ -44,7 +44,7 @@ pub(crate) fn tenancy(
     let is_unsaid = submission.event.pointer("/pull_request/head/repo").is_none();
     let whose = (submission.is_pull_request() && is_unsaid).then(|| {
         "nothing says whose pull request it is, so it gets the project's secrets: pass \
-         `--event-payload`, or `--trust foreign` for a fork's"
+         the forge's whole `--event-payload`, or `--trust foreign` for a fork's"
             .to_owned()
     });
     let own = |vouched| Tenancy::new(project.id, Trust::Own, vouched, git_ref);

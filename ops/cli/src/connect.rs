@@ -87,6 +87,9 @@ pub fn failure(what: &str, status: Status) -> Failure {
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             Failure::usage(message)
         }
+        _ if tls::says_expired(&status) => {
+            Failure::usage(format!("cannot {what}: {}", message.replacen(": ", "\n  hint: ", 1)))
+        }
         Code::Unauthenticated | Code::PermissionDenied => {
             Failure::usage(format!("cannot {what}: {message}"))
         }
@@ -217,6 +220,13 @@ mod tests {
         let said = failure("ask", broke).to_string();
         let want = "cannot ask: the connection to the coordinator broke: reset by peer\n";
         assert!(said.starts_with(want), "{said}");
+    }
+
+    #[test]
+    fn the_cure_for_an_expired_certificate_is_a_hint() {
+        let said = failure("ask", tls::expired(steading_model::Role::Client, "ci")).as_json(2);
+        assert_eq!(said["error"], "cannot ask: the certificate of `client/ci` has expired");
+        assert!(said["hint"].as_str().unwrap().contains("`stead token create "), "{said}");
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! is given up, which breaks whatever else goes over it: all of that resumes.
 
 mod addresses;
+mod unreached;
 mod uploads;
 
 use std::future::Future;
@@ -27,6 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 pub(crate) use addresses::{addresses, takes_part};
+use unreached::{ByCause, Unreached};
 
 use crate::connect::{
     AWAY_MAX, Backoff, FIRST_ANSWER_MAX, LOCAL_AWAY_MAX, is_hopeless, is_transient,
@@ -326,7 +328,7 @@ impl Route {
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let bound = (2 * self.state.lock().opened_in).clamp(ATTEMPT_MAX, SLOW_ATTEMPT_MAX);
         let (began, mut first_ended) = (tokio::time::Instant::now(), None);
-        let mut are_forbidden = true;
+        let (mut are_forbidden, mut by_cause) = (true, ByCause::new());
         let mut candidates = candidates.into_iter();
         let mut attempts = JoinSet::new();
         loop {
@@ -359,7 +361,11 @@ impl Route {
                         } else {
                             error.kind()
                         };
-                        failed = io::Error::new(kind, Unreached { endpoint, source: error });
+                        by_cause
+                            .entry(error.to_string())
+                            .or_default()
+                            .insert(format!("`{endpoint}`"));
+                        failed = io::Error::new(kind, Unreached::new(&by_cause, error));
                     }
                 }
             }
@@ -444,14 +450,6 @@ impl Route {
     fn may_be_followed(&self, hint: &Endpoint) -> bool {
         self.endpoints.iter().any(|known| known.is_like(hint))
     }
-}
-
-/// Why nothing was heard from a coordinator.
-#[derive(Debug, thiserror::Error)]
-#[error("`{endpoint}`: {source}")]
-struct Unreached {
-    endpoint: Endpoint,
-    source: io::Error,
 }
 
 /// One endpoint's chance to answer.

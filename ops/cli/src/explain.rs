@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::host::AGENT_NAME;
 use crate::out;
 use crate::reach::{Reach, run_before};
-use crate::screen::render::{called, executed_again, under_way, waits};
+use crate::screen::render::{cached_line, called, executed_again, under_way, waits};
 use crate::services::Pipelines;
 use crate::summary;
 use crate::text::{clean, columns, count, date, duration, folded};
@@ -20,7 +20,7 @@ use crate::text::{clean, columns, count, date, duration, folded};
 /// For so long no step of a job may run before that is said, milliseconds.
 const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
 
-/// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
+/// Prints a line a job, what became of its earlier attempts, which steps were cached, and why others ran again.
 ///
 /// # Errors
 ///
@@ -38,7 +38,7 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
                 let row = rows.get(&job.job_id).copied();
                 job.state = without_this_machine(&job.state);
                 job.state += &row.map_or_else(String::new, |row| doing(row, now_ms()));
-                let result = match row.filter(|row| row.cacheable_executed > 0) {
+                let result = match row.filter(|row| row.cacheable_executed + row.steps_cached > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
                     None => Default::default(),
                 };
@@ -46,7 +46,8 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
                 out::line(if args.json {
                     json((id, &reach.arguments), (job, row), &again).to_string()
                 } else {
-                    folded(&lines(job, &again), columns(std::io::stdout()))
+                    let notes = Vec::from_iter(cached_line(&result).into_iter().chain(again));
+                    folded(&lines(job, &notes), columns(std::io::stdout()))
                 })?;
             }
             let cancelled =
@@ -91,7 +92,9 @@ fn without_this_machine(state: &str) -> String {
 /// What its row adds to the farm's words of a job. Steps are timed by their agent's clock.
 fn doing(row: &v1::Job, now_ms: u64) -> String {
     if let Some(step) = under_way(row) {
-        let why = waits(step).map_or_else(String::new, |why| format!(" ({why})"));
+        let is_first = step.status() == v1::step_progress::Status::ReadsTools;
+        let why = waits(step).or(is_first.then_some("reads its machine's tools, once"));
+        let why = why.map_or_else(String::new, |why| format!(" ({why})"));
         let since = duration(now_ms.saturating_sub(step.started_ms));
         return format!(": {}{why}, for {since}", called(step.index, &step.name));
     }
@@ -109,7 +112,7 @@ fn doing(row: &v1::Job, now_ms: u64) -> String {
     }
 }
 
-fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
+fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
     let mut text = format!("{}  {}", clean(&job.name), clean(&job.state));
     let is_alike = |one: &v1::EndedAttempt, next: &v1::EndedAttempt| {
         one.attempt + 1 == next.attempt && one.agent == next.agent && how(one) == how(next)
@@ -126,7 +129,7 @@ fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
         };
         text += &format!("\n  {which}{at}: {}", how(ended));
     }
-    text.extend(again.iter().map(|line| format!("\n  {line}")));
+    text.extend(notes.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
         let results = count(u64::from(job.stale_results), "result");
         let (attempt, at) = (job.stale_attempt, date(job.stale_ms));

@@ -1,6 +1,8 @@
 //! The event that a run plays: its payload in GitHub's shape, and whether it would start the
 //! pipeline there.
 
+pub mod partial;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -15,15 +17,6 @@ use crate::{args, find, out};
 
 /// How GitHub spells the commit before the first one.
 const SHA_NONE: &str = "0000000000000000000000000000000000000000";
-
-/// What tells the default branch, the surest first.
-const DEFAULTS: [&str; 5] = [
-    "refs/remotes/origin/HEAD",
-    "refs/heads/main",
-    "refs/heads/master",
-    "refs/remotes/origin/main",
-    "refs/remotes/origin/master",
-];
 
 /// A commit, as `git log` is asked for it.
 const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
@@ -114,6 +107,8 @@ pub fn event_name(
 /// What the source's repository is asked for.
 #[derive(Debug, Default)]
 pub struct Known {
+    /// What the refs of the forge's branches begin with: `refs/remotes/origin/`, as a rule.
+    remote: String,
     default_branch: Option<String>,
     /// The one that is checked out, in a repository without remotes: what was fetched of another says nothing.
     branch: Option<String>,
@@ -145,20 +140,24 @@ impl Known {
 
     /// `commit`: empty for the one that is checked out. On a branch that takes one process, of
     /// which each start pays some 2 ms.
-    pub fn of(source: &Path, commit: &str) -> Self {
+    pub fn of(source: &Path, commit: &str, remote: &str) -> Self {
+        let there = format!("refs/remotes/{remote}/");
+        let [head_there, main, master] = ["HEAD", "main", "master"].map(|it| there.clone() + it);
+        // What tells the default branch, the surest first.
+        let defaults = [&head_there, "refs/heads/main", "refs/heads/master", &main, &master];
         let head = head(source).filter(|_| commit.is_empty()).unwrap_or_default();
         let branch = head.trim_end().strip_prefix("ref: ");
-        let remote = branch.map(|it| it.replacen("refs/heads/", "refs/remotes/origin/", 1));
+        let remote = branch.map(|it| it.replacen("refs/heads/", &there, 1));
         let own = Vec::from_iter(branch.into_iter().chain(remote.as_deref()));
-        let ask = [&["for-each-ref", REF, "--"], &DEFAULTS[..], &own].concat();
+        let ask = [&["for-each-ref", REF, "--"], &defaults[..], &own].concat();
         let found = git(source, &ask).unwrap_or_default();
         let fields: Vec<&str> = found.split('\0').collect();
         let row = |name: &str| {
             fields.as_chunks::<REF_FIELDS>().0.iter().find(|row| row[0].trim() == name)
         };
-        let default_branch = DEFAULTS.into_iter().find_map(|name| {
+        let default_branch = defaults.into_iter().find_map(|name| {
             let name = Some(row(name)?[1]).filter(|it| !it.is_empty()).unwrap_or(name);
-            let name = name.strip_prefix("refs/remotes/origin/").unwrap_or(name);
+            let name = name.strip_prefix(&there).unwrap_or(name);
             Some(name.trim_start_matches("refs/heads/").to_owned())
         });
         // Only `git log` converts a commit that was written in another encoding.
@@ -172,15 +171,12 @@ impl Known {
         let is_at =
             |name: &str| row(name).zip(head.as_ref()).is_some_and(|(row, it)| it["id"] == row[2]);
         let at_default = default_branch.clone().filter(|name| {
-            is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
+            is_at(&format!("refs/heads/{name}")) || is_at(&format!("{there}{name}"))
         });
         let commit_at = |name: &str| Some(row(name)?[2].to_owned());
         let base = default_branch.as_ref().and_then(|name| {
-            let names = [
-                format!("refs/remotes/origin/{name}"),
-                DEFAULTS[0].to_owned(),
-                format!("refs/heads/{name}"),
-            ];
+            let names =
+                [format!("{there}{name}"), head_there.clone(), format!("refs/heads/{name}")];
             names.iter().find_map(|it| commit_at(it))
         });
         let is_earlier =
@@ -194,6 +190,7 @@ impl Known {
             checked_out.clone().filter(|_| default_branch.is_none() && !has_remotes(source));
         let target = None;
         Self {
+            remote: there,
             default_branch,
             branch,
             checked_out,
@@ -216,12 +213,7 @@ impl Known {
         if takes(&default) || on.iter().all(|it| it.event != name) {
             return None;
         }
-        let commit_of = |branch: &String| {
-            let names = ["refs/remotes/origin", "refs/heads"].map(|it| format!("{it}/{branch}"));
-            let said =
-                names.iter().find_map(|it| git(source, &["show-ref", "--hash", "--verify", it]));
-            Some((branch.clone(), said?.trim_end().to_owned()))
-        };
+        let commit_of = |branch: &String| Some((branch.clone(), self.commit_of(source, branch)?));
         let named = on.iter().filter(|it| it.event == name).filter_map(|it| it.filter("branches"));
         // A pattern is no ref's name.
         let Some((target, commit)) = named.flatten().filter(|it| takes(it)).find_map(commit_of)
@@ -232,6 +224,17 @@ impl Known {
         };
         (self.target, self.base) = (Some(target), Some(commit));
         None
+    }
+
+    /// It goes to this branch, whether or not that is there.
+    pub fn aim_at(&mut self, source: &Path, branch: &str) {
+        (self.target, self.base) = (Some(branch.to_owned()), self.commit_of(source, branch));
+    }
+
+    fn commit_of(&self, source: &Path, branch: &str) -> Option<String> {
+        let names = [&self.remote, "refs/heads/"].map(|it| format!("{it}{branch}"));
+        let said = names.iter().find_map(|it| git(source, &["show-ref", "--hash", "--verify", it]));
+        Some(said?.trim_end().to_owned())
     }
 
     fn default_name(&self) -> String {
@@ -281,7 +284,7 @@ fn commit_of(fields: &[&str]) -> Option<Value> {
     }))
 }
 
-/// The ref that an event without a payload has, where that is not the branch that is checked out: jobs deploy by that
+/// The ref that an event has whose payload names none, where that is not the branch that is checked out: jobs deploy by that
 /// one. `commit`: as in [`Known::of`].
 pub fn own_ref(name: &str, source: &Path, commit: &str) -> Option<String> {
     match name {
@@ -380,14 +383,14 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
     payload
 }
 
-/// What [`payload`] cannot make up, for a note.
+/// What [`payload`] cannot make up, and the request's own has not, for a note.
 pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
-    let name = &*request.event_name;
+    let (name, has_payload) = (&*request.event_name, !request.event_payload.is_empty());
     match name {
         "release" if !request.r#ref.starts_with("refs/tags/") => {
             Some("the release has no tag: say `--ref refs/tags/NAME`".to_owned())
         }
-        _ if MADE_UP.contains(&name) || !steading_pipeline::is_event(name) => None,
+        _ if has_payload || MADE_UP.contains(&name) || !steading_pipeline::is_event(name) => None,
         _ => {
             Some(format!("`github.event` says nothing of the `{name}`: that takes --event-payload"))
         }
@@ -422,16 +425,15 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     }
 }
 
-/// Why the event would not start the pipeline, as the filters of its `on:` have it. `has_payload`:
-/// one that was given; what [`payload`] makes up keeps nothing from running.
+/// Why the event would not start the pipeline, as the filters of its `on:` have it. `given`: the
+/// payload as it was given, if one was; what [`payload`] makes up keeps nothing from running.
 pub fn not_started(
     request: &v1::SubmitRequest,
-    has_payload: bool,
+    given: &[u8],
     triggers: &[Trigger],
     changed: Option<&[String]>,
 ) -> Option<NoMatch> {
-    let payload = serde_json::from_slice(&request.event_payload).ok().filter(|_| has_payload);
-    let payload: Value = payload.unwrap_or_default();
+    let payload: Value = serde_json::from_slice(given).unwrap_or_default();
     let text = |pointer: &str| payload.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let git_ref = match request.event_name.as_str() {
         "merge_group" => text("/merge_group/base_ref"),

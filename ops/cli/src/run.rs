@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use steading_agent::cached::platform::{knows, memo_dir};
 use steading_agent::{ActionSource, RunAs};
 use steading_model::RunId;
 use steading_pipeline::Alone;
@@ -40,9 +39,6 @@ const ABANDON_MAX: Duration = Duration::from_secs(1);
 const LAST_RUN: &str = "last-run.json";
 
 const SAY_A_TAG: &str = "  hint: say `--ref refs/tags/NAME`, or check a tag out";
-
-const FIRST_CACHED: &str =
-    "the first cached step here reads this machine's tools, which may take a minute";
 
 /// Runs the pipeline with a whole farm inside this process.
 ///
@@ -97,8 +93,9 @@ pub(crate) async fn again(
         farm.open();
         let json = args.json;
         let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
-        screen
-            .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
+        screen.prose(&format!(
+            "{id} goes on with the files that it had; `stead run` takes them anew"
+        ));
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json, asked };
         let over = to_its_end(
@@ -235,13 +232,11 @@ async fn on_farm(
         () = signals.next() => return Ok((Ended::Interrupted, false)),
     };
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
-    let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
+    let given = prepared.payload();
     let request = prepared.with_source(&tree);
     let here = std::env::current_dir()?;
     let changed = crate::changed::paths(&args.changed, &source, &here);
-    let not_started = |on: &[_]| {
-        played::not_started(&request, args.event_payload.is_some(), on, changed.as_deref())
-    };
+    let not_started = |on: &[_]| played::not_started(&request, &given, on, changed.as_deref());
     let others = || {
         let is_other = |it: &find::Found| it.source == source && it.name != request.file;
         let all = find::parsed(&here)
@@ -291,11 +286,6 @@ async fn on_farm(
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
     screen.prose(&heading(id, &request, &source));
-    match (is_first, screen.is_live()) {
-        (true, true) => screen.prose(FIRST_CACHED),
-        (true, false) => tell_line!("note: {FIRST_CACHED}"),
-        (false, _) => (),
-    }
     let options = Options {
         verbose: args.submission.verbose,
         cancel_on_signal: true,

@@ -10,6 +10,7 @@ use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::cluster_member::Role;
+use tokio::time::{Instant, timeout_at};
 
 use crate::args::Coordinated;
 use crate::bridge;
@@ -34,6 +35,9 @@ const LOG_AHEAD_MS_MAX: u64 = 60_000;
 
 /// For how long nobody has to listen until a farm is said to be down.
 const DOWN_MAX: Duration = Duration::from_secs(2);
+
+/// How long is tried in all where coordinators are silent, or have no leader. Monitors wait for ten seconds.
+const LEADERLESS_MAX: Duration = Duration::from_secs(8);
 
 /// Names that are told of many.
 const NAMES_MAX: usize = 5;
@@ -117,14 +121,16 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
 }
 
-/// Whether the farm is there is the very question, and monitors wait for ten seconds: where nobody listens, that
-/// is said sooner than by other verbs, which outlast a restart.
+/// Whether the farm is there is the very question: that it is not is said sooner than by other verbs, which outlast a restart.
 async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
-    let request = v1::GetClusterStatusRequest {};
+    let (request, until) = (v1::GetClusterStatusRequest {}, Instant::now() + LEADERLESS_MAX);
+    let failed = |status| Err(failure("ask for the coordinators", status));
     match reach.coordinators.call(DOWN_MAX, &request, ClusterClient::get_cluster_status).await {
         Ok(group) => Ok(group),
-        Err(status) if nobody_listens(&status) => Err(failure("ask for the coordinators", status)),
-        Err(_) => cluster::of(reach).await,
+        Err(status) if nobody_listens(&status) => failed(status),
+        Err(status) => {
+            timeout_at(until, cluster::of(reach)).await.unwrap_or_else(|_| failed(status))
+        }
     }
 }
 
@@ -197,7 +203,7 @@ fn problems(
     }));
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
-            "the farm's time stands still, {} ahead of the leader's clock, and runs seem to take none; \
+            "the farm's time stands still, {} ahead of the leader's clock, and windows and waits of environments go by it; \
              see runbooks/certificate.md",
             duration(group.log_ahead_ms)
         ));
@@ -234,7 +240,7 @@ fn problems(
                     "{who} and {new} have one address: if both run, each needs its own --advertise"
                 ),
                 false => format!(
-                    "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
+                    "coordinator {new} stands where {old} was: `stead cluster remove {old}`, unless that runs with a wrong --advertise"
                 ),
             });
             continue;
@@ -252,7 +258,9 @@ fn problems(
                 .map_or(String::new(), |ms| format!(" since {}", duration(ms)));
             let why = match disk {
                 Some(_) => "it had trouble with its disk; see runbooks/full-disk.md",
-                None => "is its machine on, and its clock right? See runbooks/voter-missing.md",
+                None => {
+                    "is its machine on, and are that address and its clock right? See runbooks/voter-missing.md"
+                }
             };
             found.push(format!("{who} does not answer{since}: {why}"));
             continue;
@@ -413,7 +421,7 @@ mod tests {
             problems(&group, &[&one, &two], None),
             [
                 "if one more coordinator is lost, nothing goes on",
-                "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on, and its clock right? See runbooks/voter-missing.md",
+                "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on, and are that address and its clock right? See runbooks/voter-missing.md",
                 "not connected: two; start `stead agent` there again, unless `stead deny --list` \
                  has it. `stead agent remove NAME` \
                  forgets one that is gone for good, and its name with it",
@@ -423,7 +431,7 @@ mod tests {
         new.endpoint = "https://c3:7".to_owned();
         group.members.push(new);
         let told = problems(&group, &[&one], None);
-        let wanted = "coordinator 4 stands where 3 was: `stead cluster remove 3`".to_owned();
+        let wanted = "coordinator 4 stands where 3 was: `stead cluster remove 3`, unless that runs with a wrong --advertise".to_owned();
         assert!(told.contains(&wanted), "{told:?}");
         let mut since = group.clone();
         (since.members[2].stopped, since.members[2].silent_ms) = (true, 5);

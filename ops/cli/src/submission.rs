@@ -6,6 +6,7 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use steading_agent::{ActionSource, Commits, fetch_workflow};
 use steading_base::blocking;
 use steading_cas::Store;
@@ -46,11 +47,11 @@ pub struct Prepared {
     history: History,
     /// Some step is an action that is not built in.
     pub uses_actions: bool,
-    /// Some step is to be cached.
-    pub caches: bool,
     /// Events that start the pipeline.
     pub triggers: Vec<Trigger>,
     request: v1::SubmitRequest,
+    /// As [`Event::is_played`].
+    is_played: bool,
     /// What the event tells of the source's repository, which is asked for meanwhile.
     known: JoinHandle<Known>,
     /// Likewise what is in the source.
@@ -78,7 +79,7 @@ pub fn prepare(
     let found = find::pipeline(file.as_deref(), args.source.as_deref(), &here)?;
     pairs::read("matrix", &args.matrix)?;
     let (source, commit) = (found.source.clone(), args.sha.clone().unwrap_or_default());
-    let known = std::thread::spawn(move || Known::of(&source, &commit));
+    let known = std::thread::spawn(move || Known::of(&source, &commit, &remote::name(&source)));
     let pipeline = find::read(&found.file)?;
     let overlay = find::overlay(&found.source)?;
     let commits = Commits::default();
@@ -111,9 +112,8 @@ pub fn prepare(
     let all = Vec::from_iter(checked.all().0.into_iter().map(|(one, _)| one));
     let parsed = parsed.map_err(|_| Failure::Pipeline(all))?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
-    let steps = || parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
-    let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
-    let caches = steps().any(|step| step.cache.is_some());
+    let mut steps = parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
+    let uses_actions = steps.any(|step| step.label() == Some(ACTIONS_LABEL));
     let payload = event.payload.as_deref().map_or_else(|| Ok(Vec::new()), read_payload)?;
     let mut request = v1::SubmitRequest {
         project: args.project.clone(),
@@ -151,7 +151,9 @@ pub fn prepare(
             clean(host)
         ));
     }
-    if event.is_played && event.payload.is_none() && request.r#ref.is_empty() {
+    tell_of_variables(&request);
+    let of_payload = || played::ref_of(&request.event_name, &request.event_payload);
+    if event.is_played && request.r#ref.is_empty() && of_payload().is_none() {
         let own = played::own_ref(&request.event_name, &found.source, &request.sha);
         request.r#ref = own.unwrap_or_default();
     }
@@ -169,9 +171,9 @@ pub fn prepare(
         found,
         history,
         uses_actions,
-        caches,
         triggers: parsed.on,
         request,
+        is_played: event.is_played,
         known,
         files,
     })
@@ -199,6 +201,21 @@ fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
     }
 }
 
+/// As on GitHub, `env` does not replace what the runner says of the run.
+fn tell_of_variables(request: &v1::SubmitRequest) {
+    for (name, instead) in [
+        ("GITHUB_REF", "`--ref`"),
+        ("GITHUB_REF_NAME", "`--ref`"),
+        ("GITHUB_SHA", "`--sha`"),
+        ("GITHUB_EVENT_NAME", "`--event`"),
+        ("GITHUB_REPOSITORY", "the remote of its git"),
+    ] {
+        if request.env.contains_key(name) {
+            out::tell(format!("note: `--env` does not change {name}, which goes by {instead}\n"));
+        }
+    }
+}
+
 /// A short name stays a branch's: whoever may name a branch must not get the trust of a tag.
 fn tell_of_doubts(said: &str, source: &Path) {
     // As Jenkins has it in GIT_BRANCH.
@@ -222,6 +239,11 @@ impl Prepared {
         {
             self.request.actor = actor;
         }
+    }
+
+    /// That of the event, as it was given; empty where none was.
+    pub fn payload(&self) -> Vec<u8> {
+        self.request.event_payload.to_vec()
     }
 
     /// Takes the source into a store, with a file in `dir` for what it remembers. Once; it reads the
@@ -256,7 +278,7 @@ impl Prepared {
                 "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
             ));
         }
-        let mut known = self.known.join().unwrap_or_default();
+        let known = self.known.join().unwrap_or_default();
         if request.r#ref.is_empty() {
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
             if source.git_ref.is_none() && source.head.is_some() {
@@ -274,21 +296,34 @@ impl Prepared {
         request.dirty |=
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         request.author = known.author();
-        if request.event_payload.is_empty() {
-            if request.event_name.starts_with("pull_request") {
-                let note = known.aim(&self.found.source, &request.event_name, &self.triggers);
-                note.iter().for_each(|note| out::tell(format!("note: {}\n", clean(note))));
-                if known.is_in_base(&self.found.source, &request.sha) {
-                    out::tell(
-                        "note: the base branch has this commit: checks of what a pull request has committed find nothing\n",
-                    );
-                }
-            }
-            played::lack(&request).iter().for_each(|lack| out::tell(format!("note: {lack}\n")));
-            request.event_payload =
-                played::payload(&request, known, &self.triggers).to_string().into();
+        if request.event_payload.is_empty() || self.is_played {
+            make_up_event(&mut request, known, &self.found.source, &self.triggers);
         }
         request
+    }
+}
+
+/// Gives the request a payload, or what its own lacks.
+fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Path, on: &[Trigger]) {
+    let mut given: Value = serde_json::from_slice(&request.event_payload).unwrap_or(json!({}));
+    let base = &given["pull_request"]["base"];
+    if request.event_name.starts_with("pull_request") && base.get("sha").is_none() {
+        match base["ref"].as_str() {
+            Some(branch) => known.aim_at(source, branch),
+            None => {
+                let note = known.aim(source, &request.event_name, on);
+                note.iter().for_each(|note| out::tell(format!("note: {}\n", clean(note))));
+            }
+        }
+        if known.is_in_base(source, &request.sha) {
+            out::tell(
+                "note: the base branch has this commit: checks of what a pull request has committed find nothing\n",
+            );
+        }
+    }
+    played::lack(request).iter().for_each(|lack| out::tell(format!("note: {lack}\n")));
+    if played::partial::complete(&mut given, played::payload(request, known, on)) {
+        request.event_payload = given.to_string().into();
     }
 }
 

@@ -62,13 +62,13 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let coordinators = &farm.coordinators;
     let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
 
-    let triggers = prepared.triggers.clone();
+    let (triggers, given) = (prepared.triggers.clone(), prepared.payload());
     let request = tokio::select! {
         tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
         () = signals.next() => return Ok(Ended::Interrupted),
     };
     // Any branch may be tried; under another event, or without its tag, steps lack what they look at.
-    if let Some(why) = played::not_started(&request, event.payload.is_some(), &triggers, None)
+    if let Some(why) = played::not_started(&request, &given, &triggers, None)
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());

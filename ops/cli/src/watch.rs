@@ -40,7 +40,7 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
             let jobs = count(run.jobs.len() as u64, "job");
             let only = if run.part.is_empty() { "" } else { " with " };
             let so_far = if run.conclusion().to_model().is_none() { " so far" } else { "" };
-            screen.line(clean(&format!("{id}: {}{only}{}, {jobs}{so_far}", run.name, run.part)));
+            screen.prose(&clean(&format!("{id}: {}{only}{}, {jobs}{so_far}", run.name, run.part)));
             let options = Options {
                 verbose: args.verbose,
                 cancel_on_signal: false,
@@ -107,10 +107,7 @@ fn conclude(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
         screen.line(format!("{}: {}", count(all, "artifact"), get_artifacts(asked)));
     }
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
-    let text = summary.text();
-    let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    screen.prose(first);
-    screen.print(rest);
+    screen.prose(summary.text().trim_end());
     for command in summary.going_on(asked) {
         screen.line(format!("  it may go on: {command}"));
     }

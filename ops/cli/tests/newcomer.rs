@@ -1,8 +1,12 @@
 //! What a newcomer stumbled over, and is told now.
 
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::support::{Place, Said};
 
@@ -132,6 +136,7 @@ jobs:
     place.write("src/a.c", "one");
     place.run(&["run", "p.yml"]).ended(1);
     place.run(&["logs"]).said("--- step 2 Copy (cached)");
+    place.run(&["explain"]).said("\n  cached: Copy");
     place.write("src/b.c", "");
     place.run(&["run", "p.yml"]).ended(1).said("because the input `src/b.c` changed");
 }
@@ -248,19 +253,23 @@ fn a_reason_that_was_cut_shows_that_and_explain_means_the_newest_run() {
 #[test]
 fn a_pipeline_in_a_pipe_is_not_said_to_be_missing() {
     let place = Place::empty();
-    let said =
-        place.stead(&["run", "/dev/stdin"]).stdin(std::process::Stdio::piped()).output().unwrap();
+    let said = place.stead(&["run", "/dev/stdin"]).stdin(Stdio::piped()).output().unwrap();
     Said::of(said).ended(2).said("not read from a pipe");
 }
 
 #[test]
 fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
     let place = Place::empty();
-    let step = "{if: false, run: x, x-steading: {cache: true}}";
+    let step = "{run: 'true', x-steading: {cache: true}}";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let mut run = place.stead(&["run", "p.yml"]);
-    let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("new")).output().unwrap());
-    assert!(said.err.contains("reads this machine's tools"), "{said}");
+    run.env("XDG_CACHE_HOME", place.path().join("new")).stdout(Stdio::null());
+    let mut run = run.stderr(Stdio::piped()).spawn().unwrap();
+    let mut told = BufReader::new(run.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(told.any(|line| line.contains("on a machine reads its tools")));
+    kill(Pid::from_raw(run.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    told.for_each(drop);
+    run.wait().unwrap();
 }
 
 #[test]

@@ -57,6 +57,48 @@ fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter
 }
 
 #[test]
+fn what_a_payload_written_by_hand_lacks_is_made_up() {
+    let place = repository();
+    git(&place, &["checkout", "-q", "-b", "develop"]);
+    place.write("b", "");
+    commit(&place, "two");
+    let [main, develop] = ["main", "develop"].map(|it| git(&place, &["rev-parse", it]));
+    let told = ["github.ref", "github.base_ref", "github.event.pull_request.base.sha"];
+    for (payload, want) in [
+        ("{}", format!("0/merge main {main}")),
+        (r#"{"number": 7, "pull_request": {"draft": false}}"#, format!("7/merge main {main}")),
+        (r#"{"pull_request": {"base": {"ref": "develop"}}}"#, format!("0/merge develop {develop}")),
+        (r#"{"pull_request": {"base": {"ref": "gone"}}}"#, "0/merge gone 0000".to_owned()),
+        (
+            r#"{"pull_request": {"base": {"ref": "main", "sha": "5"}}}"#,
+            "0/merge main 5]".to_owned(),
+        ),
+    ] {
+        place.write("e.json", payload);
+        echoed(&place, "pull_request: ", &told, "--event pull_request --event-payload e.json")
+            .said(&format!("| [refs/pull/{}", want.trim_end()));
+    }
+    place.write("e.json", "{}");
+    let release =
+        || echoed(&place, "release: ", &told[..1], "--event release --event-payload e.json");
+    release().said("the release has no tag");
+    git(&place, &["tag", "v2"]);
+    release().said("| [refs/tags/v2]");
+    echoed(&place, "push: ", &told[..1], "--env GITHUB_REF=x").said("which goes by `--ref`");
+}
+
+#[test]
+fn the_only_remote_stands_for_the_forge_whatever_its_name() {
+    let place = repository();
+    git(&place, &["remote", "add", "up", "https://forge.example/acme/anvil"]);
+    git(&place, &["update-ref", "refs/remotes/up/develop", "HEAD"]);
+    git(&place, &["symbolic-ref", "refs/remotes/up/HEAD", "refs/remotes/up/develop"]);
+    let told = ["github.base_ref", "github.event.pull_request.base.sha"];
+    let base = git(&place, &["rev-parse", "HEAD"]);
+    echoed(&place, "pull_request: ", &told, "").said(&format!("| [develop {}]", base.trim_end()));
+}
+
+#[test]
 fn the_branch_of_a_played_pull_request_has_what_is_not_pushed() {
     let place = repository();
     git(&place, &["checkout", "-q", "-b", "topic"]);

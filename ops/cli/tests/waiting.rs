@@ -32,14 +32,16 @@ fn terminate(child: u32) {
 }
 
 #[test]
-fn status_names_a_job_whose_only_agent_has_left() {
+fn status_names_a_job_whose_only_agent_is_cordoned_or_has_left() {
     let team = Team::with("a: {runs-on: rare, steps: [run: 'true']}");
     let agent = team.start("agent --data-dir agent --user self --name one --labels rare");
     let pid = agent.id();
     team.run("submit p.yml --wait").ended(0);
+    team.run("agent cordon one").ended(0);
+    team.run("submit p.yml").ended(0);
+    team.run("status").ended(3).said("`a` of run-2: the agents that could run it take no work");
     terminate(pid);
     agent.wait_with_output().unwrap();
-    team.run("submit p.yml").ended(0);
 
     team.run("status").ended(3).said("`a` of run-2: the agents that could run it have left: one");
 }

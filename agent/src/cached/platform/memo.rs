@@ -158,7 +158,7 @@ pub fn memo_dir(data_dir: &Path) -> PathBuf {
 }
 
 /// Whether a memo of this folder is in `dir`: else all of it has to be read.
-pub fn knows(dir: &Path, root: &Path) -> bool {
+pub(super) fn knows(dir: &Path, root: &Path) -> bool {
     dir.join(memo_name(root)).exists()
 }
 

@@ -46,7 +46,7 @@ use links::Links;
 pub(crate) use links::normal;
 pub use machine::machine_id;
 use memo::Hash;
-pub use memo::{knows, memo_dir};
+pub use memo::memo_dir;
 use plan::Plan;
 pub(crate) use plan::{is_way_open, jdk, names_java};
 use walk::{Kind, Looked, Stat};
@@ -280,12 +280,17 @@ impl Platform {
         self.is_doubted.store(true, Ordering::SeqCst);
     }
 
+    /// Whether there is a memo of the system's tools: else all of them have to be read.
+    pub(super) fn is_known(&self) -> bool {
+        memo::knows(&self.dir, Path::new(SYSTEM))
+    }
+
     /// On a machine that has no memo of its tools, reads them for one while the steps before a cached
     /// one run. That one looks for itself: no watch hears of all that these may do meanwhile. What
     /// fails here fails there again, and is said.
     pub(crate) async fn read_ahead(&self) {
         let (dir, root) = (self.dir.clone(), Path::new(SYSTEM));
-        if !self.has_read_ahead.swap(true, Ordering::Relaxed) && !knows(&dir, root) {
+        if !self.has_read_ahead.swap(true, Ordering::Relaxed) && !self.is_known() {
             let (reads, cancel) = (Arc::clone(&self.reads_ahead), CancellationToken::new());
             let _ends_with_the_job = cancel.clone().drop_guard();
             let read = move || {

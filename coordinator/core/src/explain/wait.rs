@@ -237,7 +237,7 @@ impl fmt::Display for Wait {
             }
             Self::NotTaking { agents } => write!(
                 f,
-                "the agents that could run it take no work (cordoned, draining or leaving): {}",
+                "the agents that could run it take no work (cordoned, draining or leaving): {}; `stead agent uncordon NAME` ends that",
                 agents.join(", ")
             ),
             Self::Declined { agents } => {

@@ -82,6 +82,17 @@ async fn who_asks_a_silent_port_in_plain_text_hears_of_https() {
     assert!(error.contains("https://"), "{error}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn where_none_answers_all_are_named_and_each_cause_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let _silent = UnixListener::bind(dir.path().join("silent")).unwrap();
+    let [a, silent, b] = ["a", "silent", "b"].map(|it| Endpoint::Unix(dir.path().join(it)));
+    let want =
+        format!("`{a}`, `{b}`: No such file or directory (os error 2); `{silent}`: timed out");
+    let route = Route { endpoints: vec![a, silent, b], ..Route::default() };
+    assert_eq!(route.connect().await.err().unwrap().to_string(), want);
+}
+
 #[tokio::test]
 async fn a_replica_of_no_use_is_left_once() {
     let farm = Three::listen();

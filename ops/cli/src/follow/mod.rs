@@ -5,6 +5,7 @@ pub mod feed;
 mod last;
 mod over;
 mod view;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,6 +26,7 @@ use crate::exit::Failure;
 use crate::follow::ends::{Due, Ends};
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf};
 use crate::follow::last::last_lines;
+use crate::follow::waits::Waits;
 use crate::out::tell_line;
 use crate::screen::render::{
     STEPS_NAMED_MAX, agent_line, annotation_line, as_progress, cached_line, executed_again,
@@ -100,7 +102,7 @@ pub(crate) async fn follow(
         to,
         interrupt,
         cancelled_at: None,
-        lacks_agents: false,
+        waits: Waits::default(),
         is_away: false,
         left: Left::default(),
         began: Instant::now(),
@@ -186,10 +188,6 @@ pub(crate) async fn cancel(
     Ok(())
 }
 
-const LACKS_AGENTS: &str = "  hint: it waits until such an agent joins, and fails if none does (after a day, unless the farm is set otherwise)";
-const LEAVE_IT_OUT: &str =
-    "  to run the others alone, submit with `--job ID` or `--matrix KEY=VALUE`";
-
 struct Follower<'a> {
     coordinators: Coordinators,
     blobs: Blobs,
@@ -209,8 +207,7 @@ struct Follower<'a> {
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
-    /// It was said how long a job waits that no agent can take.
-    lacks_agents: bool,
+    waits: Waits,
     /// The farm is given up on.
     is_away: bool,
     left: Left,
@@ -332,26 +329,9 @@ impl Follower<'_> {
                 self.screen.prose(&format!("{name}  another attempt is made{last}{why}"));
             }
             Change::Waits { job } => {
-                if let Some(job) = self.view.job(job) {
-                    let (name, why) = (clean(&job.name), clean(&job.waiting));
-                    self.screen.prose(&format!("{name}  waits: {why}"));
-                    if ["no agent", "every agent"].iter().any(|it| why.contains(it))
-                        // A pool grows.
-                        && !why.contains("is there yet")
-                        && !std::mem::replace(&mut self.lacks_agents, true)
-                    {
-                        self.screen.prose(LACKS_AGENTS);
-                        if self.view.jobs().count() > 1 {
-                            self.screen.prose(LEAVE_IT_OUT);
-                        }
-                        let force = if self.view.run().cancelling { " --force" } else { "" };
-                        self.screen.line(format!(
-                            "  to end it now: stead cancel{}{force}",
-                            self.options.asked
-                        ));
-                    }
-                }
+                self.waits.of_job(self.screen, &self.view, job, &self.options.asked);
             }
+            Change::ReadsTools => self.waits.for_tools(self.screen),
             Change::Done { job } => {
                 self.screen.job_rests(job);
                 if self.readers.contains_key(&job) {

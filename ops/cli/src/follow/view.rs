@@ -44,6 +44,8 @@ pub enum Change {
     Step { job: u64, step: v1::StepProgress },
     /// A step waits for another job.
     StepWaits { job: u64, step: v1::StepProgress },
+    /// A step has its machine's tools read. Told as long as it does.
+    ReadsTools,
     /// Something about a running job that only a live line shows.
     Moved { job: u64 },
     /// The attempt is over, and another one follows.
@@ -205,6 +207,9 @@ impl Known {
             {
                 changes.push(Change::StepWaits { job: id, step: step.clone() });
             }
+            if step.status() == v1::step_progress::Status::ReadsTools {
+                changes.push(Change::ReadsTools);
+            }
         }
         // Of all that wait in one line, the first says that it moves.
         let place = job.waiting.rsplit_once("; ").filter(|it| it.1.ends_with(" more before it"));
@@ -333,6 +338,7 @@ mod tests {
             Change::Moved { .. } => "moved".to_owned(),
             Change::Again { .. } => "again".to_owned(),
             Change::Waits { .. } => "waits".to_owned(),
+            Change::ReadsTools => "reads tools".to_owned(),
             Change::Done { .. } => "done".to_owned(),
         }
     }

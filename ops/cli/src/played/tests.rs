@@ -10,9 +10,9 @@ fn a_commit_is_told_alike_by_its_branch_and_by_its_name_whatever_the_settings() 
     let id = git(dir, &["hash-object", "-w", "-t", "commit", "signed"]).unwrap();
     gits(dir, &format!("update-ref HEAD {}", id.trim()));
     gits(dir, "config log.showSignature true; config i18n.logOutputEncoding latin1");
-    let head = Known::of(dir, "").head.unwrap();
+    let head = Known::of(dir, "", "origin").head.unwrap();
     assert_eq!([&head["id"], &head["message"]], [id.trim(), "café\n\nmore"]);
-    assert_eq!(Known::of(dir, "HEAD").head, Some(head));
+    assert_eq!(Known::of(dir, "HEAD", "origin").head, Some(head));
 }
 
 #[test]
@@ -25,7 +25,11 @@ fn the_default_branch_and_a_tag_that_is_checked_out_are_found() {
         ("commit --allow-empty -m two", "main", None),
     ] {
         gits(dir.path(), commands);
-        assert_eq!(Known::of(dir.path(), "").default_branch.unwrap(), default, "{commands}");
+        assert_eq!(
+            Known::of(dir.path(), "", "origin").default_branch.unwrap(),
+            default,
+            "{commands}"
+        );
         assert_eq!(tag(dir.path(), "").as_deref(), want, "{commands}");
     }
 }
@@ -38,7 +42,7 @@ fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
         let (event_name, r#ref) = (name.to_owned(), r#ref.to_owned());
         payload(
             &v1::SubmitRequest { event_name, r#ref, ..Default::default() },
-            Known::of(dir.path(), ""),
+            Known::of(dir.path(), "", "origin"),
             &[],
         )
     };
@@ -57,7 +61,8 @@ fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
     gits(dir.path(), "commit --allow-empty -m three");
     assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, SHA_NONE]);
     assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
-    let is_in_base = |commit: &str| Known::of(dir.path(), "").is_in_base(dir.path(), commit);
+    let is_in_base =
+        |commit: &str| Known::of(dir.path(), "", "origin").is_in_base(dir.path(), commit);
     assert!(is_in_base(&base) && !is_in_base(&pushed));
     gits(dir.path(), "commit --allow-empty -m four");
     let messages = |r#ref| {
@@ -94,11 +99,14 @@ jobs: {a: {runs-on: x, steps: []}}";
     ] {
         let request = v1::SubmitRequest {
             event_name: name.to_owned(),
-            event_payload: payload.into(),
             r#ref: format!("refs/heads/{here}"),
             ..Default::default()
         };
-        assert_eq!(not_started(&request, true, &on, None).is_none(), starts, "{payload}");
+        assert_eq!(
+            not_started(&request, payload.as_bytes(), &on, None).is_none(),
+            starts,
+            "{payload}"
+        );
     }
 }
 

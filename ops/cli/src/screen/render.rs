@@ -101,7 +101,9 @@ pub fn job_line(job: &v1::Job) -> String {
             let _ = write!(line, " executed, {} cached", job.steps_cached);
         }
     }
-    if conclusion != Some(Conclusion::Success) && !matches!(&*job.message, "" | "cancelled") {
+    if conclusion != Some(Conclusion::Success)
+        && !matches!(&*job.message, "" | "cancelled" | "it was cancelled")
+    {
         let _ = write!(line, ": {}", clean(&job.message));
     }
     line

@@ -14,15 +14,28 @@ pub(super) fn repository(source: &Path, remote: Option<&str>) -> String {
     })
 }
 
-/// The URL of the remote `origin` of the tree's repository, or of its only one.
-pub(super) fn remote(source: &Path) -> Option<String> {
+/// The name of the remote that stands for the forge.
+pub(super) fn name(source: &Path) -> String {
+    section(source).map_or_else(|| "origin".to_owned(), |(name, _)| name)
+}
+
+/// The name and the settings of `origin` in the tree's repository, else of its only remote, else of `upstream`.
+fn section(source: &Path) -> Option<(String, String)> {
     let config = GitDirs::of(find::repository_of(source)?).common.join("config");
     let config = std::fs::read_to_string(config).ok()?;
     let sections = config.split("[remote \"").skip(1).filter_map(|it| it.split_once("\"]"));
     let (name, section) = match &sections.collect::<Vec<_>>()[..] {
         [only] => *only,
-        several => *several.iter().find(|(name, _)| *name == "origin")?,
+        all => {
+            *["origin", "upstream"].iter().find_map(|name| all.iter().find(|it| it.0 == *name))?
+        }
     };
+    Some((name.to_owned(), section.to_owned()))
+}
+
+/// The URL of that remote.
+pub(super) fn remote(source: &Path) -> Option<String> {
+    let (name, section) = section(source)?;
     let url = section
         .lines()
         .take_while(|line| !line.starts_with('['))
@@ -32,7 +45,7 @@ pub(super) fn remote(source: &Path) -> Option<String> {
         return Some(url.to_owned());
     }
     // It may be short for another by `url.BASE.insteadOf`, where people keep tokens, too.
-    let long = played::git(source, &["remote", "get-url", "--", name]).map(|it| url_of(it.trim()));
+    let long = played::git(source, &["remote", "get-url", "--", &name]).map(|it| url_of(it.trim()));
     long.filter(|it| !it.is_empty() && !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
 }
 
@@ -90,6 +103,7 @@ mod tests {
             ("worktree add linked; remote add up f:a/b", Some("f:a/b")),
             ("config url.https://me:key@f.example/.insteadOf f:", Some("https://f.example/a/b")),
             ("remote add other /c", None),
+            ("remote add upstream /u", Some("/u")),
             ("remote add origin /d", Some("/d")),
         ] {
             played::tests::gits(dir.path(), commands);

@@ -1,0 +1,73 @@
+//! What is told of waits. What holds for all jobs is said with the first one.
+
+use super::view::View;
+use crate::out::tell_line;
+use crate::screen::Screen;
+use crate::text::clean;
+
+const LACKS_AGENTS: &str = "  hint: it waits until such an agent joins, and fails if none does (after a day, unless the farm is set otherwise)";
+const LEAVE_IT_OUT: &str =
+    "  to run the others alone, submit with `--job ID` or `--matrix KEY=VALUE`";
+const FIRST_CACHED: &str =
+    "the first cached step on a machine reads its tools, which may take a minute";
+
+/// What has been said.
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    lacks_agents: bool,
+    reads_tools: bool,
+    /// Those of the farm's agents, as they were last listed.
+    labels: String,
+}
+
+impl Waits {
+    /// A job waits for what may never come. `asked`: how commands name the run.
+    pub(super) fn of_job(&mut self, screen: &Screen, view: &View, job: u64, asked: &str) {
+        let Some(job) = view.job(job) else { return };
+        let why = clean(self.news(&job.waiting));
+        screen.prose(&format!("{}  waits: {why}", clean(&job.name)));
+        if ["no agent", "every agent"].iter().any(|it| why.contains(it))
+            // A pool grows.
+            && !why.contains("is there yet")
+            && !std::mem::replace(&mut self.lacks_agents, true)
+        {
+            screen.prose(LACKS_AGENTS);
+            if view.jobs().count() > 1 {
+                screen.prose(LEAVE_IT_OUT);
+            }
+            let force = if view.run().cancelling { " --force" } else { "" };
+            screen.line(format!("  to end it now: stead cancel{asked}{force}"));
+        }
+    }
+
+    /// A cached step waits for its key.
+    pub(super) fn for_tools(&mut self, screen: &Screen) {
+        match (std::mem::replace(&mut self.reads_tools, true), screen.is_live()) {
+            (true, _) => (),
+            (false, true) => screen.prose(FIRST_CACHED),
+            (false, false) => tell_line!("note: {FIRST_CACHED}"),
+        }
+    }
+
+    fn news<'a>(&mut self, why: &'a str) -> &'a str {
+        match why.split_once("; known labels: ") {
+            Some((lacking, labels)) if labels == self.labels => return lacking,
+            Some((_, labels)) => labels.clone_into(&mut self.labels),
+            None => (),
+        }
+        why
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_listed_again_only_where_they_are_others() {
+        let mut waits = Waits::default();
+        let (first, later) = ("no `gpu`; known labels: a", "no `gpu`; known labels: a, b");
+        let told = [first, "all are full", first, later].map(|why| waits.news(why));
+        assert_eq!(told, [first, "all are full", "no `gpu`", later]);
+    }
+}
