@@ -420,10 +420,12 @@ impl Week {
             // What is ordered keeps no place for the jobs behind it; neither a return nor a call waits for a gate that it has not.
             let is_alike = self.runs[it.run].file == self.runs[other.run].file;
             let queues = group_of_run == QUEUES && is_alike;
-            let is_call = other.key.contains('/');
+            // Nor is what makes nothing live ended for having been passed.
+            let may_pass = if group_of_run == QUEUES { "call" } else { "migrate" };
             let (is_in_line, is_over) = match (wish, later) {
-                (Wish::Push, _) if group_of_run == QUEUES && is_call => (is_alike, false),
-                (Wish::Push, _) => (group_of_run > 0, false),
+                (Wish::Push, _) => {
+                    (group_of_run > 0 && (is_alike || !it.key.starts_with(may_pass)), false)
+                }
                 (Wish::Promote(own), Wish::Promote(later)) => {
                     (queues, own < later && live.ends_with(RELEASES[later]))
                 }
