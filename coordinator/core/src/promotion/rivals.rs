@@ -1,5 +1,7 @@
 //! Requests that want the same place: what is older never goes live after what is newer, unless somebody asks for that.
 
+use std::collections::BTreeMap;
+
 use steading_model::{JobId, ProjectId, Timestamp};
 
 use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay, TargetKey};
@@ -110,33 +112,43 @@ impl State {
         let goes_back = |job| self.goes_back(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
         let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
-        self.deploy_requests(project).find_map(|(_, it)| {
-            // Each waits for earlier runs alone, and so none in a circle.
-            let run = self
-                .run_of(it.job)
-                .filter(|it| it.id < job.run || it.id > job.run && !is_by_runs)?;
-            let is_there = it.environment == request.environment;
-            let is_earlier = is_there && it.ballot.number < request.ballot.number;
-            // It waits at an earlier gate, which this run has not. What is ordered has arrived.
-            let may_come = || {
-                !run.complete
-                    && it.order.is_none()
-                    && run.definition.file == *file
-                    && self.legs_of(run.id, &job.definition.key).next().is_none()
+        // One that waits at another gate may yet come here. Asked once for all its legs.
+        let mut coming = BTreeMap::new();
+        let mut may_come = |run: &Run| {
+            let goes_here = |it: &Job| {
+                self.deploy(it.id)
+                    .is_some_and(|it| it.definition.environment == request.environment)
             };
+            *coming.entry(run.id).or_insert_with(|| {
+                !run.complete
+                    && run.definition.file == *file
+                    && !self.legs_of(run.id, &job.definition.key).any(goes_here)
+            })
+        };
+        self.deploy_requests(project).find_map(|(number, it)| {
+            let is_there = it.environment == request.environment;
+            let matters = match is_by_runs {
+                // What is ordered has arrived.
+                true => is_there || of_run.is_some() && it.order.is_none(),
+                false => is_there && number < request.ballot.number,
+            };
+            // Each waits for earlier runs alone, or before that for earlier requests: so none in a circle.
+            let run = matters.then(|| self.job(it.job))??.run;
+            let run = (run < job.run || run > job.run && !is_by_runs).then(|| self.run(run))??;
+            if !is_there && !may_come(run) {
+                return None;
+            }
             let asks = it.stage == RequestStage::Asks;
             let is_in =
                 |member, key: &GroupKey| self.group_of(member).is_some_and(|it| it.0 == *key);
             let by_job = of_job
                 .as_ref()
-                .filter(|key| is_earlier && asks && is_in(Member::Job { job: it.job }, key));
+                .filter(|key| is_there && asks && is_in(Member::Job { job: it.job }, key));
             let (_, group) = by_job.or(of_run.as_ref().filter(|key| {
                 run.id < job.run
                     && (asks || !run.is_started())
-                    && (is_earlier || is_by_runs && (is_there || may_come()))
                     && is_in(Member::Run { run: run.id }, key)
             }))?;
-            let number = it.ballot.number;
             (!is_passed(it) && self.takes_release(now, project, it))
                 .then(|| format!("request-{number} comes first, in concurrency group `{group}`"))
         })

@@ -231,13 +231,29 @@ fn where_all_stay_in_line_none_passes_one_that_waits_at_a_gate_which_it_has_not(
          4s assign job-1 agent-1
          5s complete L1 success
          5s extend run-1 seen=1 ship(to=production,group=j,queues)
-         5s show wait job-2 agent-1  -> request-2 for `production`: request-3 comes first, in concurrency group `g`
+         5s show wait job-2 agent-1  -> request-2 for `production`: request-3 comes first, in concurrency group `j`
          6s approve 3 by=ada
          6s show queue               -> job-3
          6s assign job-3 agent-1
          7s complete L2 success
          7s show queue               -> job-2"
     ));
+}
+
+#[test]
+fn an_earlier_run_holds_a_later_one_until_the_same_job_has_been_at_that_environment() {
+    for (earlier, queue) in [
+        ("ship(skipped) gate(to=canary,needed) more", ""),
+        ("ship(to=canary,needed) more", ""),
+        ("gate(to=canary)", "job-2"),
+    ] {
+        farm().tell(&format!(
+            "0s environment canary approvals=1 of=ada \n 0s environment production
+             1s admit R1 {earlier} {BY_CI} group=g queues
+             2s admit R2 ship(to=production) {BY_CI} group=g queues
+             2s show queue -> {queue}"
+        ));
+    }
 }
 
 #[test]
