@@ -254,8 +254,12 @@ impl State {
         let taking: Vec<&Agent> =
             able.iter().copied().filter(|agent| agent.retired || agent.takes_work()).collect();
         if taking.iter().all(|agent| agent.retired) {
-            let resting = Vec::from_iter(able.into_iter().filter(|agent| !agent.retired));
-            return Wait::NotTaking { agents: names(&resting) };
+            let there = Vec::from_iter(able.into_iter().filter(|agent| !agent.retired));
+            let rest = there.iter().all(|agent| {
+                self.free_slots(agent) == agent.definition.slots
+                    && agent.leaves == Timestamp::default()
+            });
+            return Wait::NotTaking { agents: names(&there), rest };
         }
         let is_here =
             |agent: &&Agent| !agent.retired && connected.contains(&(agent.id, agent.incarnation));

@@ -131,7 +131,10 @@ fn sentence(wait: &Wait, growing: Option<&str>) -> String {
         (Wait::NoAgent, Some(growing)) => format!("no agent is there yet: {growing}"),
         (_, Some(growing))
             if wait.is_hopeless()
-                || matches!(wait, Wait::NotConnected { .. } | Wait::Left { .. }) =>
+                || matches!(
+                    wait,
+                    Wait::NotConnected { .. } | Wait::Left { .. } | Wait::NotTaking { .. }
+                ) =>
         {
             format!("{wait}; meanwhile {growing}")
         }
@@ -275,7 +278,8 @@ fn of_job(
         state: said,
         // Nobody is waited for who has left or was told to rest, though such a job is never given up.
         hopeless: wait.is_some_and(|wait| {
-            wait.is_hopeless() || matches!(wait, Wait::Left { .. } | Wait::NotTaking { .. })
+            wait.is_hopeless()
+                || matches!(wait, Wait::Left { .. } | Wait::NotTaking { rest: true, .. })
         }),
         attempts,
         stale_results: stale.map_or(0, |stale| stale.count),

@@ -133,15 +133,17 @@ pub(crate) async fn fetch(
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         return Err(Failure::usage(format!("{run} has no artifact `{name}`; it has: {names}")));
     }
+    if !wanted.is_empty() {
+        let made =
+            make(dir).with_context(|| format!("cannot make `{}` for artifacts", dir.display()));
+        made.map_err(Failure::of_named)?;
+    }
     if name.is_none() {
         wanted.iter().try_for_each(|it| check_unasked(dir, &it.name))?;
     }
     let mut fetched = Vec::new();
     for artifact in wanted {
         let dest = dir.join(folder_of(&artifact.name)?);
-        let made =
-            make(dir).with_context(|| format!("cannot make `{}` for artifacts", dir.display()));
-        made.map_err(Failure::of_named)?;
         let what = format!("cannot fetch the artifact `{}`", clean(&artifact.name));
         let other_files =
             write_out(blobs, artifact, dest.clone()).await.map_err(|it| not_written(it, what))?;
@@ -153,10 +155,16 @@ pub(crate) async fn fetch(
 
 /// A new one within a checkout is hidden from git: else what is fetched would be in the source of the next run.
 fn make(dir: &Path) -> std::io::Result<()> {
-    let is_new = !dir.exists();
-    std::fs::create_dir_all(dir)?;
-    if is_new && repository_of(&dir.canonicalize()?).is_some() {
+    dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    if std::fs::create_dir(dir).is_err() {
+        return std::fs::create_dir_all(dir);
+    }
+    if repository_of(&dir.canonicalize()?).is_some() {
         std::fs::write(dir.join(".gitignore"), "*\n")?;
+        out::tell(format!(
+            "note: `{}` is new, and its `.gitignore` hides it from git\n",
+            dir.display()
+        ));
     }
     Ok(())
 }

@@ -137,5 +137,5 @@ pub fn answer(as_json: bool, object: Value, text: impl std::fmt::Display) -> Res
 ///
 /// As [`print`].
 pub fn done(as_json: bool, name: &str, done: &str, text: String) -> Result<(), Failure> {
-    answer(as_json, json!({ "name": name, "done": done }), text)
+    answer(as_json, json!({ "name": name, "done": done }), folded(&text, columns(stdout())))
 }

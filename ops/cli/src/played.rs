@@ -285,13 +285,19 @@ fn commit_of(fields: &[&str]) -> Option<Value> {
 }
 
 /// The ref that an event has whose payload names none, where that is not the branch that is checked out: jobs deploy by that
-/// one. `commit`: as in [`Known::of`].
-pub fn own_ref(name: &str, source: &Path, commit: &str) -> Option<String> {
-    match name {
-        "pull_request" => Some(PULL_REQUEST_REF.to_owned()),
-        "release" => tag_at(source, commit),
+/// one.
+pub fn own_ref(request: &v1::SubmitRequest, source: &Path) -> Option<String> {
+    let payload = serde_json::from_slice(&request.event_payload).unwrap_or_default();
+    match &*request.event_name {
+        name if ref_of(name, &request.event_payload).is_some() => None,
+        "pull_request" if !is_merged(&payload) => Some(PULL_REQUEST_REF.to_owned()),
+        "release" => tag_at(source, &request.sha),
         _ => None,
     }
+}
+
+fn is_merged(payload: &Value) -> bool {
+    payload["action"] == "closed" && payload["pull_request"]["merged"] == true
 }
 
 /// `refs/tags/NAME` of the commit, where no branch is checked out. `commit`: as in [`Known::of`].
@@ -387,6 +393,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
 pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
     let (name, has_payload) = (&*request.event_name, !request.event_payload.is_empty());
     match name {
+        _ if ref_of(name, &request.event_payload).is_some() => None,
         "release" if !request.r#ref.starts_with("refs/tags/") => {
             Some("the release has no tag: say `--ref refs/tags/NAME`".to_owned())
         }
@@ -412,7 +419,7 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
             Some(format!("refs/{kind}/{}", payload["ref"].as_str()?))
         }
         "pull_request" | "pull_request_review" | "pull_request_review_comment"
-            if payload["action"] != "closed" || payload["pull_request"]["merged"] != true =>
+            if !is_merged(&payload) =>
         {
             let number = payload.get("number").or_else(|| payload.pointer("/pull_request/number"));
             Some(format!("refs/pull/{}/merge", number?.as_u64()?))

@@ -79,7 +79,9 @@ pub fn prepare(
     let found = find::pipeline(file.as_deref(), args.source.as_deref(), &here)?;
     pairs::read("matrix", &args.matrix)?;
     let (source, commit) = (found.source.clone(), args.sha.clone().unwrap_or_default());
-    let known = std::thread::spawn(move || Known::of(&source, &commit, &remote::name(&source)));
+    let forge = remote::name(&source);
+    let named = forge.clone();
+    let known = std::thread::spawn(move || Known::of(&source, &commit, &named));
     let pipeline = find::read(&found.file)?;
     let overlay = find::overlay(&found.source)?;
     let commits = Commits::default();
@@ -152,10 +154,8 @@ pub fn prepare(
         ));
     }
     tell_of_variables(&request);
-    let of_payload = || played::ref_of(&request.event_name, &request.event_payload);
-    if event.is_played && request.r#ref.is_empty() && of_payload().is_none() {
-        let own = played::own_ref(&request.event_name, &found.source, &request.sha);
-        request.r#ref = own.unwrap_or_default();
+    if event.is_played && request.r#ref.is_empty() {
+        request.r#ref = played::own_ref(&request, &found.source).unwrap_or_default();
     }
     name_ref(&mut request, &found.source);
     args.git_ref.iter().for_each(|said| tell_of_doubts(said, &found.source));
@@ -163,6 +163,7 @@ pub fn prepare(
     let history = History {
         commit: given(&request.sha),
         git_ref: given(&request.r#ref),
+        remote: Some(forge),
         ..steading_agent::asked_history(&parsed, &text_of)
     };
     let (source, wanted) = (found.source.clone(), history.clone());

@@ -34,6 +34,7 @@ fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named(
     for (name, why) in [(".tool", "be among settings"), ("src", "go over files that git tracks")] {
         place.run(&["run", "p.yml", "--var", &format!("NAME={name}")]).ended(0);
         get(&["--dir", "."]).ended(2).said(why);
+        get(&["--dir", "absent/.."]).ended(2).said(why);
         get(&["--dir", "new/artifacts"]).ended(0);
         assert_eq!(git(&place, &["status", "--porcelain"]), "");
     }

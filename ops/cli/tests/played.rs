@@ -78,6 +78,14 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
         echoed(&place, "pull_request: ", &told, "--event pull_request --event-payload e.json")
             .said(&format!("| [refs/pull/{}", want.trim_end()));
     }
+    place.write("e.json", r#"{"action": "closed", "pull_request": {"merged": true}}"#);
+    echoed(
+        &place,
+        "pull_request: {types: closed}",
+        &told[..1],
+        "--event pull_request --event-payload e.json",
+    )
+    .said("| [refs/heads/develop]");
     place.write("e.json", "{}");
     let release =
         || echoed(&place, "release: ", &told[..1], "--event release --event-payload e.json");
@@ -91,11 +99,18 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
 fn the_only_remote_stands_for_the_forge_whatever_its_name() {
     let place = repository();
     git(&place, &["remote", "add", "up", "https://forge.example/acme/anvil"]);
-    git(&place, &["update-ref", "refs/remotes/up/develop", "HEAD"]);
+    // It has gone on there.
+    let base = git(&place, &["commit-tree", "-p", "HEAD", "-m", "two", "HEAD^{tree}"]);
+    let base = base.trim_end();
+    git(&place, &["update-ref", "refs/remotes/up/develop", base]);
     git(&place, &["symbolic-ref", "refs/remotes/up/HEAD", "refs/remotes/up/develop"]);
-    let told = ["github.base_ref", "github.event.pull_request.base.sha"];
-    let base = git(&place, &["rev-parse", "HEAD"]);
-    echoed(&place, "pull_request: ", &told, "").said(&format!("| [develop {}]", base.trim_end()));
+    let steps = "[{uses: actions/checkout@v6, with: {fetch-depth: 0}}, \
+                 run: 'echo ${{ github.event.pull_request.base.sha }} $(git rev-parse origin/$GITHUB_BASE_REF)']";
+    place.write(
+        "p.yml",
+        format!("on: pull_request\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"),
+    );
+    place.run(&["run", "p.yml", "-v"]).ended(0).said(&format!("| {base} {base}"));
 }
 
 #[test]

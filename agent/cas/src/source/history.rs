@@ -41,6 +41,8 @@ pub struct History {
     pub commit: Option<String>,
     /// The run's ref, where it is not the branch that is checked out.
     pub git_ref: Option<String>,
+    /// The remote that jobs know as `origin`, where that may be another one.
+    pub remote: Option<String>,
     /// A checkout may ask for submodules, so that their repositories go along, too.
     pub submodules: bool,
 }
@@ -54,10 +56,14 @@ impl History {
         self.git_ref.as_deref().filter(|name| name.starts_with("refs/tags/") && is_ref(name))
     }
 
+    fn remote(&self) -> String {
+        format!("refs/remotes/{}", self.remote.as_deref().unwrap_or("origin"))
+    }
+
     /// Patterns of the refs that matter.
     pub(super) fn refs(&self) -> Vec<String> {
         if self.wants_all() {
-            return ["refs/heads", "refs/remotes/origin", "refs/tags"].map(str::to_owned).into();
+            return vec!["refs/heads".to_owned(), self.remote(), "refs/tags".to_owned()];
         }
         if self.depths.iter().any(|depth| depth.tags) {
             return vec!["refs/tags".to_owned()];
@@ -199,10 +205,14 @@ impl Taking<'_> {
                 refs.insert(format!("refs/remotes/origin/{branch}"), object.to_owned());
             }
         }
-        for (object, name) in rows() {
-            if !name.starts_with("refs/heads/") && name != "refs/remotes/origin/HEAD" {
-                refs.insert(name.to_owned(), object.to_owned());
-            }
+        let remote = self.wanted.remote();
+        for (object, name) in rows().filter(|it| !it.1.starts_with("refs/heads/")) {
+            let name = match name.strip_prefix(&remote) {
+                Some("/HEAD") => continue,
+                Some(branch) => format!("refs/remotes/origin{branch}"),
+                None => name.to_owned(),
+            };
+            refs.insert(name, object.to_owned());
         }
         // The run's own tag is at the run's commit, whatever became of it here.
         if let Some(tag) = self.wanted.tag() {

@@ -245,6 +245,7 @@ impl Import<'_> {
         let store = blobs.local().cloned().ok_or_else(|| passing("no local store"))?;
         let history = History {
             submodules: false,
+            remote: None,
             depths,
             commit: Some(imported.commit.clone()),
             git_ref: Some(self.spec.git_ref.clone()),

@@ -69,6 +69,8 @@ pub enum Wait {
     },
     NotTaking {
         agents: Vec<String>,
+        /// They stay, and have nothing left to finish: as a rule somebody forgot them.
+        rest: bool,
     },
     /// They have room, but took none of what they were offered.
     Declined {
@@ -235,10 +237,11 @@ impl fmt::Display for Wait {
             Self::Left { agents } => {
                 write!(f, "the agents that could run it have left: {}", agents.join(", "))
             }
-            Self::NotTaking { agents } => write!(
+            Self::NotTaking { agents, rest } => write!(
                 f,
-                "the agents that could run it take no work (cordoned, draining or leaving): {}; `stead agent uncordon NAME` ends that",
-                agents.join(", ")
+                "the agents that could run it take no work (cordoned, draining or leaving): {}{}",
+                agents.join(", "),
+                if *rest { "; `stead agent uncordon NAME` ends that" } else { "" }
             ),
             Self::Declined { agents } => {
                 let said = agents.iter().map(|(agent, why)| format!("{agent} ({why})"));

@@ -34,7 +34,7 @@ fn a_job_in_line_says_who_is_ahead() {
          0s  show wait job-2 agent-1   -> the one agent that could run it is full; it is the next in line
          0s  show wait job-3 agent-1   -> the one agent that could run it is full; job-2 is ahead
          1s  cordon A1
-         1s  show wait job-3 agent-1   -> the agents that could run it take no work (cordoned, draining or leaving): A1; `stead agent uncordon NAME` ends that
+         1s  show wait job-3 agent-1   -> the agents that could run it take no work (cordoned, draining or leaving): A1
          2s  uncordon A1
          2s  complete L1 success
          2s  retire-agent agent-1
