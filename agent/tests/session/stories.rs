@@ -65,7 +65,11 @@ async fn nor_has_a_job_succeeded_whose_lease_was_refused_while_an_action_cleaned
     farm.say(Say::Revoke(v1::Revoke { leases: vec![lease(1)] })).await;
     farm.run(2, &["true"]).await;
     assert_eq!(farm.completed().await.lease, Some(lease(2)), "of the first, nothing is told");
-    farm.stop().await;
+    farm.shutdown.cancel();
+    farm.ended().await;
+    while let Ok(event) = farm.events.try_recv() {
+        assert!(!matches!(event, Event::Completed(_)), "nor later: {event:?}");
+    }
 }
 
 #[tokio::test]

@@ -120,13 +120,23 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
     let place = Place::new();
     let [a, b, c] = place.three().await;
     c.stop().await;
-    let (rest, c) = ([a, b], place.restart_astray("c").await);
-    until("its silence", async || {
-        let status = rest[leader(&rest).await].status().await.ok()?;
-        let it = &status.members[2];
-        (it.endpoint == place.endpoint("nowhere") && it.silent_ms > 2_000).then_some(())
-    })
-    .await;
+    let mut rest = [a, b];
+    let silent = async |rest: &[Member], what, is: fn(i64) -> bool| {
+        let of_c =
+            async || Some(rest[leader(rest).await].status().await.ok()?.members[2].silent_ms);
+        until(what, async || of_c().await.filter(|ms| is(*ms))).await
+    };
+    silent(&rest, "its end", |ms| ms > 1_000).await;
+    // They reach it where it was, before it can tell them of another place.
+    let sockets = rest.each_ref().map(|it| it.endpoint["unix:".len()..].to_owned());
+    for (member, socket) in rest.iter_mut().zip(&sockets) {
+        std::fs::rename(socket, format!("{socket}-aside")).unwrap();
+        member.endpoint += "-aside";
+    }
+    let c = place.restart_astray("c").await;
+    silent(&rest, "its answer", |ms| (0..1_000).contains(&ms)).await;
+    sockets.iter().for_each(|it| std::fs::hard_link(format!("{it}-aside"), it).unwrap());
+    silent(&rest, "its silence", |ms| ms > 2_000).await;
     c.stop().await;
     let c = place.restart("c").await;
     rest[leader(&rest).await].voters("all to answer", &[1, 2, 3]).await;
