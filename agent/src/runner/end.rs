@@ -165,18 +165,12 @@ impl JobEnd {
     /// Whether a job of so many steps ended by itself: what was cut short is no result.
     pub(crate) fn is_whole(&self, steps: usize) -> bool {
         let own = || self.result.steps.iter().filter(|step| step.index < STAGES_FROM);
+        // What a later step ended was to end.
+        let is_cut = |step: &StepResult| {
+            [&step.outcome, &step.conclusion].iter().all(|it| *it == Conclusion::Cancelled.as_str())
+        };
         self.conclusion != Conclusion::Cancelled && own().count() == steps && !own().any(is_cut)
     }
-
-    /// Whether anything was cut short, be it what an action does behind the last step.
-    pub(crate) fn has_cut_step(&self) -> bool {
-        self.result.steps.iter().any(is_cut)
-    }
-}
-
-/// What a later step ended was to end.
-fn is_cut(step: &StepResult) -> bool {
-    [&step.outcome, &step.conclusion].iter().all(|it| *it == Conclusion::Cancelled.as_str())
 }
 
 /// How an attempt ends whose steps ended so.

@@ -373,7 +373,7 @@ async fn run_steps(
     if !whole && end.conclusion == Conclusion::Success {
         end.conclusion = Conclusion::Cancelled;
     }
-    end.lost |= held.refused.is_cancelled() && (!whole || end.has_cut_step());
+    end.lost |= held.refused.is_cancelled() && !(whole && end.is_settled);
     stored.finish(held, logs).await;
     end
 }

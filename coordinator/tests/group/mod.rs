@@ -122,9 +122,14 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
     c.stop().await;
     let mut rest = [a, b];
     let silent = async |rest: &[Member], what, is: fn(i64) -> bool| {
-        let of_c =
-            async || Some(rest[leader(rest).await].status().await.ok()?.members[2].silent_ms);
-        until(what, async || of_c().await.filter(|ms| is(*ms))).await
+        until(what, async || {
+            let status = match rest[0].status().await {
+                Ok(status) => status,
+                Err(_) => rest[1].status().await.ok()?,
+            };
+            is(status.members[2].silent_ms).then_some(())
+        })
+        .await
     };
     silent(&rest, "its end", |ms| ms > 1_000).await;
     // They reach it where it was, before it can tell them of another place.
@@ -135,7 +140,10 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
     }
     let c = place.restart_astray("c").await;
     silent(&rest, "its answer", |ms| (0..1_000).contains(&ms)).await;
-    sockets.iter().for_each(|it| std::fs::hard_link(format!("{it}-aside"), it).unwrap());
+    for (member, socket) in rest.iter_mut().zip(&sockets) {
+        std::fs::rename(format!("{socket}-aside"), socket).unwrap();
+        member.endpoint = format!("unix:{socket}");
+    }
     silent(&rest, "its silence", |ms| ms > 2_000).await;
     c.stop().await;
     let c = place.restart("c").await;
