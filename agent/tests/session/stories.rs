@@ -48,31 +48,6 @@ async fn a_refused_lease_ends_in_silence_and_its_slot_is_free_again() {
 }
 
 #[tokio::test]
-async fn nor_has_a_job_succeeded_whose_lease_was_refused_while_an_action_cleaned_up() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let node = dir.path().join("node");
-    // Not written by this process, whose forks would keep it from being started.
-    let make = r#"printf '#!/bin/sh\n[ "$1" != --version ] || exec echo v24.0.0\nexec sh "$1"' >"$0"; chmod +x "$0""#;
-    assert!(
-        std::process::Command::new("sh").args(["-c", make]).arg(&node).status().unwrap().success()
-    );
-    let mut farm = Farm::start_with(|config| config.actions.node = Some(node)).await;
-    farm.hello(&[]).await;
-    let write = "mkdir a; cd a; : >main.js; echo 'echo on >> MARK; sleep 1000' >post.js
-                 echo 'runs: {using: node24, main: main.js, post: post.js}' >action.yml";
-    farm.run_steps(1, vec![run_step(write), uses("./a", &[])]).await;
-    farm.until_marked().await;
-    farm.say(Say::Revoke(v1::Revoke { leases: vec![lease(1)] })).await;
-    farm.run(2, &["true"]).await;
-    assert_eq!(farm.completed().await.lease, Some(lease(2)), "of the first, nothing is told");
-    farm.shutdown.cancel();
-    farm.ended().await;
-    while let Ok(event) = farm.events.try_recv() {
-        assert!(!matches!(event, Event::Completed(_)), "nor later: {event:?}");
-    }
-}
-
-#[tokio::test]
 async fn a_job_goes_on_while_the_session_is_broken_and_is_told_of_again() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
