@@ -140,6 +140,9 @@ pub enum Stream {
     Err,
 }
 
+/// How often a stream is read between two flushes, at most.
+pub(crate) const OUTPUT_READS_MAX: usize = 3;
+
 /// Takes a process's output. None of the calls may block for long: the supervisor waits.
 pub trait OutputSink: Send {
     /// Takes the next bytes of one stream.

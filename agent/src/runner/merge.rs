@@ -10,10 +10,13 @@
 use super::commands::LINE_ENDS;
 use crate::logs::JobLogs;
 use crate::mask::{MaskStream, Secrets};
-use crate::process::Stream;
+use crate::process::{OUTPUT_READS_MAX, Stream};
 
-/// Longest line that waits for its end, and most that waits for a flush, bytes.
+/// Longest line that waits for its end, bytes.
 const WAITING_BYTES_MAX: usize = 64 << 10;
+
+/// Most that waits for a flush, bytes: a full pipe for each read, and a line from before.
+const SAID_BYTES_MAX: usize = (OUTPUT_READS_MAX + 1) * WAITING_BYTES_MAX;
 
 #[derive(Debug)]
 pub(super) struct MergedLog {
@@ -51,7 +54,7 @@ impl MergedLog {
         let half = &mut self.halves[stream as usize];
         half.said.push_str(text);
         half.fresh = text.ends_with('\n');
-        if half.said.len() > WAITING_BYTES_MAX {
+        if half.said.len() > SAID_BYTES_MAX {
             self.flush();
         }
     }

@@ -20,6 +20,7 @@ use super::end::Reaper;
 use super::frames::{FrameBuffer, Line, NotStarted, OUTPUT_FRAME_BYTES_MAX, Order, Report};
 use super::running::Running;
 use super::start::{Inherited, OOM_SCORE_FILE, Options, settle};
+use super::streams::read_both;
 use super::system::{Piece, Reaped, read_some, reap_one, set_nonblocking, spawn};
 use super::tree::{descendants, signal_all, stop_all};
 use crate::clock::boottime_ms;
@@ -413,26 +414,13 @@ impl Host {
         self.report(&Report::Exited(line, running.exit));
     }
 
-    /// Reads both streams, also one that had nothing a moment ago: a value that one of them
-    /// shows may just have been masked through the other.
     fn read_output(&mut self) {
-        let mut said = Vec::new();
-        let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
         for Running { line, pipes, .. } in &mut self.running {
-            let before = said.len();
-            pipes.retain_mut(|(stream, pipe)| match read_some(pipe, &mut bytes) {
-                Piece::Bytes(len) => {
-                    said.push(Report::Output(*line, *stream, bytes[..len].to_vec()));
-                    true
-                }
-                Piece::Nothing => true,
-                Piece::End => false,
-            });
-            if said.len() > before {
-                said.push(Report::Flush(*line));
-            }
+            let said = read_both(pipes);
+            let flush = (!said.is_empty()).then_some(Report::Flush(*line));
+            let said = said.into_iter().map(|(stream, bytes)| Report::Output(*line, stream, bytes));
+            said.chain(flush).for_each(|it| self.backlog.extend_from_slice(&it.encode()));
         }
-        said.iter().for_each(|report| self.report(report));
     }
 
     fn drop_stray_output(&mut self) {

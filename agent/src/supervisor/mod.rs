@@ -13,6 +13,7 @@ mod lease;
 mod reports;
 mod running;
 mod start;
+mod streams;
 mod system;
 pub(crate) mod tree;
 

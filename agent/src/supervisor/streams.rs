@@ -1,0 +1,59 @@
+//! In which order the two streams of a process are read.
+//!
+//! What one of them shows may just have been masked through the other, also between two reads. So a stream that had
+//! something is followed by the other one, until one has nothing.
+
+use std::io::PipeReader;
+
+use super::frames::OUTPUT_FRAME_BYTES_MAX;
+use super::system::{Piece, read_some};
+use crate::process::{OUTPUT_READS_MAX, Stream};
+
+/// What the pipes have now, stdout's first: what it masks is known then, and a reason on stderr stands last. Those that
+/// have ended go.
+pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>) -> Vec<(Stream, Vec<u8>)> {
+    let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
+    in_turns(|stream| {
+        let at = pipes.iter().position(|it| it.0 == stream)?;
+        match read_some(&mut pipes[at].1, &mut bytes) {
+            Piece::Bytes(len) => return Some(bytes[..len].to_vec()),
+            Piece::End => drop(pipes.remove(at)),
+            Piece::Nothing => (),
+        }
+        None
+    })
+}
+
+/// Where neither ever pauses, the last read is of stdout: commands are written there.
+fn in_turns(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> Vec<(Stream, Vec<u8>)> {
+    let mut said = Vec::from_iter(read(Stream::Out).map(|it| (Stream::Out, it)));
+    let turns = [Stream::Err, Stream::Out].into_iter().cycle().take(2 * (OUTPUT_READS_MAX - 1));
+    said.extend(turns.map_while(|stream| Some((stream, read(stream)?))));
+    said.sort_by_key(|it| it.0);
+    said
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mask_that_is_written_between_two_reads_comes_with_what_it_hides() {
+        check(&["", "value", "mask", ""], "mask value");
+        check(&["a", "b", "value", "mask", ""], "a value b mask");
+        check(&["a", ""], "a");
+        check(&["a", "b", "c", "value", "mask"], "a c mask b value");
+    }
+
+    /// `reads`: what stdout and stderr have in turns.
+    fn check(reads: &[&str], want: &str) {
+        let mut reads = reads.iter().zip([Stream::Out, Stream::Err].into_iter().cycle());
+        let said = in_turns(|asked| {
+            let (text, stream) = reads.next().expect("it is read once too often");
+            assert_eq!(asked, stream);
+            (!text.is_empty()).then(|| text.as_bytes().to_vec())
+        });
+        let said = Vec::from_iter(said.into_iter().map(|it| it.1)).join(&b' ');
+        assert_eq!(String::from_utf8_lossy(&said), want);
+    }
+}
