@@ -51,10 +51,13 @@ pub const LEVEL_ELEVENTH: u32 = 11;
 /// passes an earlier run that waits at another gate.
 pub(crate) const LEVEL_TWELFTH: u32 = 12;
 
+/// From here on the leader may take back that the windows of an environment are open.
+pub const LEVEL_THIRTEENTH: u32 = 13;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_TWELFTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_THIRTEENTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -90,7 +90,7 @@ pub use image::ImageError;
 pub use index::Load;
 pub use level::{
     FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH,
-    LEVEL_TENTH, LEVEL_THIRD,
+    LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
 };
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use promotion::{Unmet, alias_of, matches, topic_of};

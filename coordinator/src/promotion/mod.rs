@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use steading_base::now_ms;
 use steading_cas::Origin;
-use steading_core::{Promotion, State};
+use steading_core::{Environment, LEVEL_THIRTEENTH, Promotion, State};
 use steading_model::Timestamp;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
@@ -74,7 +74,11 @@ impl Promoter {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let Some(review) = self.led().and_then(|state| review(&state)) else { continue };
+            let Some(review) =
+                self.led().and_then(|state| review(&state, Timestamp::from_ms(now_ms())))
+            else {
+                continue;
+            };
             // The next look sees what came of it.
             if let Err(error) = self.replica.propose(review.into()).await {
                 tracing::debug!(%error, "requests were not reviewed");
@@ -94,15 +98,51 @@ pub(crate) fn now(state: &State) -> Timestamp {
     Timestamp::from_ms(now_ms()).max(state.now())
 }
 
-/// None where it would change nothing.
-fn review(state: &State) -> Option<Promotion> {
-    let now = now(state);
-    let soon =
-        state.windows_wanted().filter(|it| it.1.open_until.since_ms(now) < windows::AHEAD_MS / 2);
-    let open = Vec::from_iter(soon.filter_map(|(key, row)| {
+/// None where it would change nothing. `clock`: the leader's. The log's time stands still while it is ahead of that, so
+/// an environment is open only where it is by both: which of them is wrong, nobody here knows.
+fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
+    let now = clock.max(state.now());
+    let is_closed =
+        |row: &Environment| clock < now && windows::open_until(&row.policy.closed, clock).is_none();
+    let soon = state
+        .windows_wanted()
+        .filter(|it| it.1.open_until.since_ms(now) < windows::AHEAD_MS / 2 && !is_closed(it.1));
+    let mut open = Vec::from_iter(soon.filter_map(|(key, row)| {
         let until =
             windows::open_until(&row.policy.closed, now).filter(|it| *it > row.open_until)?;
         Some(((key, row.revision), until))
     }));
+    if clock < now && state.feature_level() >= LEVEL_THIRTEENTH {
+        let closed = state.windows_open(now).filter(|it| is_closed(it.1));
+        open.extend(closed.map(|(key, row)| ((key, row.revision), Timestamp::default())));
+    }
     (!open.is_empty() || state.is_review_due(now)).then_some(Promotion::Review { open })
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use steading_core::testkit::Stage;
+
+    use super::*;
+
+    #[test]
+    fn where_the_logs_time_stands_still_the_leaders_clock_closes_windows_too() {
+        let mut stage = Stage::default();
+        stage.tell(
+            "12h project p
+             12h grant ci * run vouch
+             12h agent A1
+             12h environment production closed=02:00_-_03:00
+             12h admit R1 ship(to=production) trust=trusted by=ci",
+        );
+        for (hour, is_open) in [(2, false), (1, true), (2, false), (3, true)] {
+            let clock = Timestamp::from_ms(hour * 3_600_000);
+            if let Some(review) = review(&stage.state, clock) {
+                stage.apply(stage.state.now(), review.into()).unwrap();
+            }
+            assert_eq!(review(&stage.state, clock), None, "nothing is proposed twice");
+            let queue = if is_open { "job-1" } else { "" };
+            stage.tell(&format!("12h show queue -> {queue}"));
+        }
+    }
 }

@@ -203,7 +203,7 @@ fn problems(
     }));
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
-            "the farm's time stands still, {} ahead of the leader's clock, and windows and waits of environments go by it; \
+            "the farm's time stands still, {} ahead of the leader's clock, and what waits at an environment may wait for it; \
              see runbooks/certificate.md",
             duration(group.log_ahead_ms)
         ));

@@ -12,6 +12,7 @@ use super::rules::REQUEST_MS;
 use super::{check_name, listed, refused};
 use crate::deploys::{Environment, EnvironmentKey, Policy, RequestStage};
 use crate::effect::Rejection;
+use crate::level::LEVEL_THIRTEENTH;
 use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
@@ -34,6 +35,15 @@ impl State {
     /// `name`: in lower case.
     pub fn environment(&self, project: ProjectId, name: &str) -> Option<&Environment> {
         self.environments.get(&(project, name.to_owned())).map(Arc::as_ref)
+    }
+
+    /// The environments whose windows let a request pass at this time, whether there is one or not.
+    pub fn windows_open(
+        &self,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (EnvironmentKey, &Environment)> {
+        let open = self.environments.iter().filter(move |it| now < it.1.open_until);
+        open.map(|(key, row)| (key.clone(), row.as_ref()))
     }
 
     pub(super) fn set_environment(
@@ -139,10 +149,11 @@ impl State {
 
     pub(super) fn open_windows(&mut self, open: Vec<((EnvironmentKey, u64), Timestamp)>) {
         for ((key, revision), open_until) in open {
+            let closes = open_until == Timestamp::default() && self.is_at(LEVEL_THIRTEENTH);
             if let Some(row) = self
                 .environments
                 .get(&key)
-                .filter(|it| it.revision == revision && it.open_until < open_until)
+                .filter(|it| it.revision == revision && (closes || it.open_until < open_until))
             {
                 self.environments.put(&key, Environment { open_until, ..Environment::clone(row) });
             }

@@ -27,7 +27,7 @@ pub enum Promotion {
     /// Somebody's word on a request. `subject`: the digest, or the commit, that they were shown.
     Vote { project: ProjectKey, request: u64, subject: String, word: Word, by: Principal },
     /// Time has passed, or something else that requests wait for. `open`: environments, each at this revision, of
-    /// which no window is closed until then.
+    /// which no window is closed until then; with the time 0, of which one is closed now.
     Review { open: Vec<((EnvironmentKey, u64), Timestamp)> },
     /// The job made a release. The same again changes nothing.
     RecordRelease { lease: Lease, release: Arc<NewRelease> },

@@ -41,10 +41,12 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
         "reject" => vote(Word::Reject { reason }),
         "emergency" => vote(Word::Emergency { reason }),
         "sign-off" => vote(Word::SignOff),
-        // `review [open=UNTIL]`
+        // `review [open=UNTIL|no]`
         "review" => {
-            let until =
-                options.named.get("open").map(|it| Timestamp::from_ms(1_000_000 + duration_ms(it)));
+            let until = options.named.get("open").map(|it| match *it {
+                "no" => Timestamp::default(),
+                until => Timestamp::from_ms(1_000_000 + duration_ms(until)),
+            });
             let open =
                 state.windows_wanted().filter_map(|(key, it)| Some(((key, it.revision), until?)));
             Promotion::Review { open: open.collect() }
@@ -145,7 +147,7 @@ fn policy(options: &Options<'_>) -> Policy {
         approvals: options.number("approvals", 0) as u32,
         approvers: list(options.text("of", "")).collect(),
         wait_ms: duration_ms(options.text("wait", "0s")),
-        closed: list(options.text("closed", "")).collect(),
+        closed: list(options.text("closed", "")).map(|it| it.replace('_', " ")).collect(),
         workflow: String::new(),
     }
 }

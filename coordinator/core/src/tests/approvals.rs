@@ -164,6 +164,18 @@ fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
 }
 
 #[test]
+fn a_window_closes_while_the_logs_time_stands_still() {
+    farm().tell(&format!(
+        "1s environment production closed=nights
+         1s {DEPLOY}
+         1s review open=1h           -> dispatch
+         1s review open=no
+         1s show wait job-1 agent-1  -> request-1 for `production`: it is closed: `nights`
+         1s review open=1h           -> dispatch"
+    ));
+}
+
+#[test]
 fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off() {
     guarded().tell(&format!(
         "1s {DEPLOY}

@@ -76,12 +76,12 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     let unless = "unless only these stories have changed, or how an effect is printed";
     let before = [
         "050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486",
-        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3",
+        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3",
     ];
     assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (12, "5bbd391b"),
+        (13, "e1bf423e"),
         "rows are others: that takes a new level; {unless}"
     );
 }
