@@ -101,6 +101,10 @@ pub fn event_name(
              --event-payload"
         )));
     }
+    if let Some(form) = on.iter().find(|it| event.is_played && name == DISPATCH && it.event == name)
+    {
+        partial::check_inputs(payload, form)?;
+    }
     Ok(name.to_owned())
 }
 
@@ -341,7 +345,11 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Value {
     let default_branch = known.default_name();
     let detached = known.head.as_ref().map(|_| known.detached_ref());
-    let branch = (request.r#ref.strip_prefix("refs/heads/").or(known.checked_out.as_deref()))
+    // The ref of a pull request that was merged, or of `pull_request_target`, is that of its base.
+    let is_base =
+        ref_of(&request.event_name, &request.event_payload).as_ref() == Some(&request.r#ref);
+    let said = request.r#ref.strip_prefix("refs/heads/").filter(|_| !is_base);
+    let branch = (said.or(known.checked_out.as_deref()))
         .or_else(|| detached.as_ref()?.strip_prefix("refs/heads/"));
     let tag = request.r#ref.strip_prefix("refs/tags/");
     let head = known.head.unwrap_or_else(|| json!({ "id": request.sha, "message": "" }));

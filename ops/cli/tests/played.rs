@@ -86,6 +86,28 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
         "--event pull_request --event-payload e.json",
     )
     .said("| [refs/heads/develop]");
+    let merged =
+        r#"{"action": "closed", "pull_request": {"merged": true, "base": {"ref": "main"}}}"#;
+    place.write("e.json", merged);
+    for event in ["pull_request", "pull_request_target"] {
+        let on = format!("{event}: {{types: closed}}");
+        echoed(
+            &place,
+            &on,
+            &["github.ref", "github.head_ref"],
+            &format!("--event {event} --event-payload e.json"),
+        )
+        .said("| [refs/heads/main develop]");
+    }
+    place.write("e.json", r#"{"inputs": {"DRY": true}}"#);
+    let form = "workflow_dispatch: {inputs: {dry: {type: boolean}}}";
+    echoed(&place, form, &["inputs.dry"], "--event-payload e.json").said("| [true]");
+    place.write("e.json", r#"{"inputs": {"dyr": true}}"#);
+    place
+        .run(&["run", "p.yml", "--event-payload", "e.json"])
+        .ended(2)
+        .said("`dyr`")
+        .said("it declares dry");
     place.write("e.json", "{}");
     let release =
         || echoed(&place, "release: ", &told[..1], "--event release --event-payload e.json");

@@ -1,6 +1,26 @@
 //! A payload that somebody wrote by hand has what they thought of. Checks of the rest would pass for finding nothing.
 
 use serde_json::Value;
+use steading_pipeline::Trigger;
+
+use crate::exit::Failure;
+use crate::text::clean;
+
+/// Refuses an input that the workflow does not declare, as GitHub does: the one that was meant would have its default.
+pub fn check_inputs(payload: &[u8], form: &Trigger) -> Result<(), Failure> {
+    let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
+    let known = Vec::from_iter(form.inputs.iter().map(|it| it.name.as_str()));
+    let mut given = payload["inputs"].as_object().into_iter().flat_map(|it| it.keys());
+    let Some(name) = given.find(|name| !known.iter().any(|it| it.eq_ignore_ascii_case(name)))
+    else {
+        return Ok(());
+    };
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    let (name, known) = (clean(name), clean(&known));
+    Err(Failure::usage(format!(
+        "the payload has the input `{name}`, which the pipeline does not take: it declares {known}"
+    )))
+}
 
 /// Adds what only the payload that is made up has. Whether there was any.
 pub fn complete(given: &mut Value, mut made_up: Value) -> bool {
