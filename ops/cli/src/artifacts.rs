@@ -145,8 +145,8 @@ pub(crate) async fn fetch(
     for artifact in wanted {
         let dest = dir.join(folder_of(&artifact.name)?);
         let what = format!("cannot fetch the artifact `{}`", clean(&artifact.name));
-        let other_files =
-            write_out(blobs, artifact, dest.clone()).await.map_err(|it| not_written(it, what))?;
+        let written = write_out(blobs, artifact, dest.clone(), name.is_some()).await;
+        let other_files = written.map_err(|it| not_written(it, what))?;
         let v1::Artifact { name, files, bytes, .. } = artifact.clone();
         fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
     }
@@ -155,6 +155,7 @@ pub(crate) async fn fetch(
 
 /// A new one within a checkout is hidden from git: else what is fetched would be in the source of the next run.
 fn make(dir: &Path) -> std::io::Result<()> {
+    let dir = &PathBuf::from_iter(dir.components());
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if std::fs::create_dir(dir).is_err() {
         return std::fs::create_dir_all(dir);
@@ -188,8 +189,12 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
 
 /// Something of a person's stands where a tree is to go. Only files are written over.
 #[derive(Debug, thiserror::Error)]
-#[error("`{}` is in its way\n  hint: move that away, or name another folder", clean(&.0.to_string_lossy()))]
-struct InTheWay(PathBuf);
+enum InTheWay {
+    #[error("`{}` is in its way\n  hint: move that away, or name another folder", clean(&.0.to_string_lossy()))]
+    Other(PathBuf),
+    #[error("it would go into the checkout `{}`\n  hint: say another folder, or give `stead artifacts get` its name", clean(&.0.to_string_lossy()))]
+    Checkout(PathBuf),
+}
 
 /// What an error of [`write_out`] means for the caller.
 pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
@@ -197,11 +202,12 @@ pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
     whose(error.context(what))
 }
 
-/// Returns how many other files are there.
+/// Returns how many other files are there. Only what a person has named goes into a checkout at or below `dest`.
 pub(crate) async fn write_out(
     blobs: &Blobs,
     artifact: &v1::Artifact,
     dest: PathBuf,
+    is_named: bool,
 ) -> anyhow::Result<u64> {
     let root: Digest = artifact.root_digest.parse()?;
     let (store, _passing) = match blobs {
@@ -221,17 +227,22 @@ pub(crate) async fn write_out(
         }
     };
     let write = move || {
-        let (mut own, mut in_the_way) = (0, dest.is_file().then(|| dest.clone()));
+        let checkout = |path: PathBuf| {
+            (!is_named && path.join(".git").exists()).then_some(InTheWay::Checkout(path))
+        };
+        let file = dest.is_file().then(|| InTheWay::Other(dest.clone()));
+        let (mut own, mut in_the_way) = (0, file.or_else(|| checkout(dest.clone())));
         tree::load(&store, &root)?.visit(&mut |path, entry| {
-            if !matches!(entry, Entry::Folder(_)) {
+            let path = dest.join(path);
+            let found = if matches!(entry, Entry::Folder(_)) {
+                checkout(path)
+            } else {
                 own += 1;
-                let path = dest.join(path);
-                if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-                    in_the_way.get_or_insert(path);
-                }
-            }
+                path.symlink_metadata().is_ok_and(|it| it.is_dir()).then_some(InTheWay::Other(path))
+            };
+            in_the_way = in_the_way.take().or(found);
         });
-        in_the_way.map_or(Ok(()), |path| Err(InTheWay(path)))?;
+        in_the_way.map_or(Ok(()), Err)?;
         tree::materialize(&store, &root, &dest, &Materialize::WRITABLE)?;
         Ok(files_in(&dest)?.saturating_sub(own))
     };

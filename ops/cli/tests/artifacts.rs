@@ -38,6 +38,11 @@ fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named(
         get(&["--dir", "new/artifacts"]).ended(0);
         assert_eq!(git(&place, &["status", "--porcelain"]), "");
     }
+    let around = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(around.path().join("src/.git")).unwrap();
+    get(&["--dir", around.path().to_str().unwrap()]).ended(2).said("into the checkout");
+    assert!(!around.path().join("src/f").exists());
+    get(&["--dir", "absent2/."]).ended(0);
     get(&["src", "--dir", "."]).ended(0);
     assert_eq!(std::fs::read_to_string(place.path().join("src/f")).unwrap(), "theirs");
 }

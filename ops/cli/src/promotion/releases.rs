@@ -119,7 +119,7 @@ async fn get(
         }
         let tree = v1::Artifact { root_digest: root.clone(), ..Default::default() };
         let blobs = farm.coordinators.downloads().unwrap_or_else(|| farm.blobs.clone());
-        write_out(&blobs.of(space), &tree, to.clone())
+        write_out(&blobs.of(space), &tree, to.clone(), true)
             .await
             .map_err(|it| not_written(it, "cannot fetch the release".to_owned()))?;
         written.push(to.display().to_string());
