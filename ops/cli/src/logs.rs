@@ -314,7 +314,7 @@ impl Log<'_> {
     /// The log of one step alone is printed as it is.
     fn end_line(&mut self) -> Result<bool, Failure> {
         if let Some(harmless) = &mut self.on_terminal {
-            out::bytes(harmless.end())?;
+            out::bytes(&harmless.end())?;
         }
         let lacks = std::mem::take(&mut self.is_in_line) && self.has_headings;
         if lacks { out::bytes(b"\n") } else { Ok(true) }

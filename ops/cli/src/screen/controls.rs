@@ -8,6 +8,25 @@ use crate::text::clean;
 
 const RESET: &str = "\x1b[0m";
 
+/// What the runner's marks begin with.
+const MARK: &[u8] = b"##[";
+
+/// So much of a line with a mark waits for its end, bytes.
+const MARKED_BYTES_MAX: usize = 64;
+
+/// The word for the runner's mark that a line begins with, and the rest of it; none for the end of a group.
+pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
+    const WORDS: [(&[u8], &str); 5] = [
+        (b"##[group]", "▸ "),
+        (b"##[error]", "error: "),
+        (b"##[warning]", "warning: "),
+        (b"##[notice]", "notice: "),
+        (b"##[debug]", "debug: "),
+    ];
+    let marked = WORDS.iter().find_map(|(mark, word)| Some((*word, line.strip_prefix(*mark)?)));
+    (!line.starts_with(b"##[endgroup]")).then(|| marked.unwrap_or(("", line)))
+}
+
 /// Of a line that was drawn again and again, as by a progress bar, the last state that has something to read.
 pub fn last_drawn(line: &[u8]) -> Vec<u8> {
     let mut states = line.rsplit(|byte| *byte == b'\r').map(only_colours);
@@ -18,11 +37,14 @@ pub fn last_drawn(line: &[u8]) -> Vec<u8> {
 pub struct Harmless {
     parser: Parser,
     kept: Kept,
+    /// The line so far, while it may be one with a mark.
+    begun: Option<Vec<u8>>,
 }
 
 impl Harmless {
     pub fn new() -> Self {
-        Self { parser: Parser::new(), kept: Kept { passes: Passes::Erasing, ..Kept::default() } }
+        let kept = Kept { passes: Passes::Erasing, ..Kept::default() };
+        Self { parser: Parser::new(), kept, begun: Some(Vec::new()) }
     }
 
     /// What is to be shown of the next part.
@@ -30,19 +52,40 @@ impl Harmless {
         let mut shown = Vec::with_capacity(part.len());
         for piece in part.split_inclusive(|byte| b"\r\n".contains(byte)) {
             let end = piece.last().filter(|byte| b"\r\n".contains(byte));
-            self.parser.advance(&mut self.kept, &piece[..piece.len() - usize::from(end.is_some())]);
+            let text = &piece[..piece.len() - usize::from(end.is_some())];
+            let mut is_shown = true;
+            match &mut self.begun {
+                None => self.parser.advance(&mut self.kept, text),
+                Some(begun) => {
+                    begun.extend_from_slice(text);
+                    let may_be_marked = begun.iter().zip(MARK).all(|(own, mark)| own == mark);
+                    if end.is_some() || !may_be_marked || begun.len() > MARKED_BYTES_MAX {
+                        is_shown = self.begin();
+                    }
+                }
+            }
             shown.extend(std::mem::take(&mut self.kept.text).into_bytes());
             if let Some(end) = end {
-                shown.extend(self.end().iter().chain([end]));
+                shown.extend(self.end().into_iter().chain(is_shown.then_some(*end)));
             }
         }
         shown
     }
 
-    /// What ends a line's colours. A control that has no end takes nothing later along.
-    pub fn end(&mut self) -> &'static [u8] {
-        let was = std::mem::replace(self, Self::new());
-        if was.kept.is_coloured { RESET.as_bytes() } else { b"" }
+    /// What is held back of a line, and what ends its colours. A control that has no end takes nothing later along.
+    pub fn end(&mut self) -> Vec<u8> {
+        self.begin();
+        let Kept { text, is_coloured, .. } = std::mem::replace(self, Self::new()).kept;
+        (text + if is_coloured { RESET } else { "" }).into_bytes()
+    }
+
+    /// Lets the beginning of the line go. Whether that is one to be shown.
+    fn begin(&mut self) -> bool {
+        let begun = self.begun.take().unwrap_or_default();
+        let Some((word, rest)) = in_words(&begun) else { return false };
+        self.kept.text.push_str(word);
+        self.parser.advance(&mut self.kept, rest);
+        true
     }
 }
 
@@ -142,11 +185,12 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_the_same_wherever_a_log_is_cut() {
-        let log = "1%\r\x1b[K2%\x1b]0;no end\r\n\x1b[38;5;208m✓ ok\x1b[2J\n\npart".as_bytes();
-        let want = "1%\r\x1b[0K2%\r\n\x1b[38;5;208m✓ ok\x1b[0m\n\npart";
+        let log = "##[group]a\n# b\n##[endgroup]\n##[error]c ##[error]\n1%\r\x1b[K2%\x1b]0;no end\r\n\x1b[38;5;208m✓ ok\x1b[2J\n\n##".as_bytes();
+        let want = "▸ a\n# b\nerror: c ##[error]\n1%\r\x1b[0K2%\r\n\x1b[38;5;208m✓ ok\x1b[0m\n\n##";
         for size in 1..=log.len() {
             let mut harmless = Harmless::new();
-            let shown = Vec::from_iter(log.chunks(size).flat_map(|part| harmless.pass(part)));
+            let mut shown = Vec::from_iter(log.chunks(size).flat_map(|part| harmless.pass(part)));
+            shown.extend(harmless.end());
             assert_eq!(String::from_utf8_lossy(&shown), want, "in parts of {size}");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::controls::last_drawn;
+use super::controls::{in_words, last_drawn};
 
 /// Longest line that is held back for its end, bytes: a job that never ends a line
 /// still shows what it prints.
@@ -91,19 +91,6 @@ fn write_line(out: &mut Vec<u8>, prefix: &str, line: &[u8]) {
             out.extend_from_slice(part);
         }
     }
-}
-
-/// The word for the runner's mark that a line begins with, and the rest of it; none for the end of a group.
-pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
-    const WORDS: [(&[u8], &str); 5] = [
-        (b"##[group]", "▸ "),
-        (b"##[error]", "error: "),
-        (b"##[warning]", "warning: "),
-        (b"##[notice]", "notice: "),
-        (b"##[debug]", "debug: "),
-    ];
-    let marked = WORDS.iter().find_map(|(mark, word)| Some((*word, line.strip_prefix(*mark)?)));
-    (!line.starts_with(b"##[endgroup]")).then(|| marked.unwrap_or(("", line)))
 }
 
 /// The last `lines_max` lines of what was read, and whether something came before them.

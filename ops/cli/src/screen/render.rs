@@ -7,7 +7,7 @@ use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
 
-use super::lines::in_words;
+use super::controls::in_words;
 use crate::summary::mark;
 use crate::text::{clean, count, duration};
 
