@@ -350,6 +350,12 @@ mod tests {
                 "",
             ),
             (
+                r#"<testcase name="a"><skipped type="pytest.skip"/><failure message="a subtest"/></testcase>
+                   <testcase name="b"><skipped type="pytest.skip"/></testcase>"#,
+                false,
+                "|a||0|failed|a subtest",
+            ),
+            (
                 r#"<testcase name="a"><skipped/><error message="teardown"/></testcase>"#,
                 false,
                 "|a||0|failed|teardown",

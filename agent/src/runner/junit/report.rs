@@ -163,6 +163,8 @@ struct Case {
     is_left_out: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,
+    /// pytest tells of all subtests in one case, and of each that is skipped as if it were the whole.
+    may_go_on: bool,
     /// Its message only says how the program ended.
     is_of_ctest: bool,
     failures: Vec<Failure>,
@@ -200,7 +202,10 @@ impl Case {
                 (self.test.failed, self.is_skipped) = (true, false);
                 return;
             }
-            b"skipped" => return self.is_skipped = !self.test.failed,
+            b"skipped" => {
+                self.may_go_on = matches!(&*kind, "pytest.skip" | "pytest.xfail");
+                return self.is_skipped = !self.test.failed;
+            }
             b"system-out" | b"system-err" if self.test.failed && self.depth == 2 => {
                 self.output.push('\n');
                 return self.heard = Some((Heard::Output, self.depth));
@@ -233,7 +238,7 @@ impl Case {
 
     /// None where it was skipped. Its message is whole: that is masked before it is cut.
     fn finish(self) -> Option<TestCase> {
-        if self.is_skipped && !(self.has_run && self.test.failed) {
+        if self.is_skipped && !((self.has_run || self.may_go_on) && self.test.failed) {
             return None;
         }
         // Without a name pytest tells of the test in which it was interrupted.
