@@ -10,6 +10,7 @@ use std::sync::Arc;
 use fancy_regex::{Captures, Regex, RegexBuilder};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde_json::Value;
 use steading_pipeline::expression::read_json;
 use steading_pipeline::job::Annotation;
 
@@ -38,6 +39,8 @@ pub(super) struct Matchers(Arc<Mutex<Vec<Matcher>>>);
 pub(super) struct Matcher {
     owner: String,
     severity: Option<String>,
+    /// For problems of which no pattern has found one.
+    from_path: Option<String>,
     patterns: Vec<Pattern>,
     /// Lines that took too long, counted as if they were cut ones.
     strikes: u32,
@@ -51,7 +54,7 @@ struct Pattern {
 
 #[derive(Debug, Deserialize)]
 struct Document {
-    #[serde(rename = "problemMatcher")]
+    #[serde(rename = "problemmatcher")]
     matchers: Vec<Written>,
 }
 
@@ -59,6 +62,8 @@ struct Document {
 struct Written {
     owner: String,
     severity: Option<String>,
+    #[serde(rename = "frompath")]
+    from_path: Option<String>,
     pattern: Vec<WrittenPattern>,
 }
 
@@ -79,7 +84,7 @@ struct Groups {
     code: Option<usize>,
     message: Option<usize>,
     /// A file beside which `file` is.
-    #[serde(rename = "fromPath")]
+    #[serde(rename = "frompath")]
     from_path: Option<usize>,
     #[serde(default, rename = "loop")]
     again: bool,
@@ -111,9 +116,7 @@ impl Matchers {
     ///
     /// What is wrong with the file.
     pub(super) fn add(&self, text: &str) -> Result<(), String> {
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let file = read_json(text).and_then(Document::deserialize).map_err(|it| it.to_string())?;
-        for written in file.matchers.into_iter().rev() {
+        for written in Document::read(text)?.matchers.into_iter().rev() {
             let matcher = Matcher::new(written)?;
             let mut all = self.0.lock();
             all.retain(|known| !known.owner.eq_ignore_ascii_case(&matcher.owner));
@@ -128,6 +131,12 @@ impl Matchers {
 
     pub(super) fn remove(&self, owner: &str) {
         self.0.lock().retain(|known| !known.owner.eq_ignore_ascii_case(owner));
+    }
+
+    /// Removes those of the owners that a file names.
+    pub(super) fn remove_all(&self, text: &str) -> Result<(), String> {
+        Document::read(text)?.matchers.iter().for_each(|it| self.remove(&it.owner));
+        Ok(())
     }
 
     /// The problem that the line completes, by the first matcher that finds one.
@@ -156,9 +165,26 @@ impl Matchers {
     }
 }
 
+impl Document {
+    /// Keys count in any case, as under GitHub's runner.
+    fn read(text: &str) -> Result<Self, String> {
+        fn folded(value: Value) -> Value {
+            match value {
+                Value::Object(all) => {
+                    all.into_iter().map(|(key, it)| (key.to_lowercase(), folded(it))).collect()
+                }
+                Value::Array(all) => all.into_iter().map(folded).collect(),
+                other => other,
+            }
+        }
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        read_json(text).map(folded).and_then(Self::deserialize).map_err(|it| it.to_string())
+    }
+}
+
 impl Matcher {
     fn new(written: Written) -> Result<Self, String> {
-        let Written { owner, severity, pattern } = written;
+        let Written { owner, severity, from_path, pattern } = written;
         if pattern.is_empty() || pattern.len() > PATTERNS_MAX {
             return Err(format!(
                 "matcher `{owner}` has {} patterns, want 1 to {PATTERNS_MAX}",
@@ -173,7 +199,7 @@ impl Matcher {
         };
         let patterns = pattern.into_iter().map(compile).collect::<Result<Vec<_>, _>>()?;
         let severity = severity.filter(|it| !it.is_empty());
-        Ok(Self { owner, severity, patterns, strikes: 0 })
+        Ok(Self { owner, severity, from_path, patterns, strikes: 0 })
     }
 
     /// An error: the pattern takes too long.
@@ -196,7 +222,7 @@ impl Matcher {
                     if let Some(at) = at.checked_sub(1).filter(|_| again) {
                         all[at] = Some(before);
                     }
-                    return Ok(found.problem(self.severity.as_deref()));
+                    return Ok(found.problem(self));
                 }
                 None if at == last => {
                     if let Some(before) = at.checked_sub(1) {
@@ -235,8 +261,8 @@ impl Found {
         self
     }
 
-    fn problem(self, severity: Option<&str>) -> Option<Annotation> {
-        let severity = self.severity.as_deref().or(severity).unwrap_or("error");
+    fn problem(self, of: &Matcher) -> Option<Annotation> {
+        let severity = self.severity.as_deref().or(of.severity.as_deref()).unwrap_or("error");
         let level = severity.to_ascii_lowercase();
         if !["error", "warning", "notice"].contains(&level.as_str()) {
             return None;
@@ -247,7 +273,11 @@ impl Found {
         };
         let number = |text: Option<String>| text.and_then(|text| text.parse().ok());
         let (line, column) = (number(self.line), number(self.column));
-        let beside = self.from_path.as_deref().and_then(|path| Path::new(path).parent());
+        let beside = self
+            .from_path
+            .as_ref()
+            .or(of.from_path.as_ref())
+            .and_then(|path| Path::new(path).parent());
         let file = self.file.map(|file| match beside {
             Some(folder) => folder.join(file).to_string_lossy().into_owned(),
             None => file,
@@ -357,6 +387,17 @@ mod tests {
             {"owner": "b", "severity": "", "pattern": [{"regexp": "^(?<kind>...) (.*)", "message": 1}]},
         ]}"#;
         check(file, &["<W> odd", "<E> bad"], &["warning :0:0 odd", "error :0:0 bad"]);
+    }
+
+    #[test]
+    fn a_matcher_may_say_beside_which_file_its_files_are() {
+        let file = r#"{"problemMatcher": [{"owner": "o", "fromPath": "web/package.json",
+            "pattern": [{"regexp": "^(\\S+) (\\S+) ?(.*)", "File": 1, "message": 2, "fromPath": 3}]}]}"#;
+        check(
+            file,
+            &["a.ts bad", "a.ts bad api/p"],
+            &["error web/a.ts:0:0 bad", "error api/a.ts:0:0 bad"],
+        );
     }
 
     #[test]

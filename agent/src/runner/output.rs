@@ -223,12 +223,16 @@ impl StepOutput {
             }
             "debug" if self.debug => self.line_of(stream, "debug", &command.data),
             "debug" | "internal-set-repo-path" => {}
-            "add-matcher" => {
-                if let Err(error) = self.problems.add(&command.data) {
-                    self.warning(&format!("add-matcher {}: {error}", command.data.trim()));
+            "remove-matcher"
+                if command.data.trim().is_empty() || command.property("owner").is_some() =>
+            {
+                self.problems.remove(command.property("owner").unwrap_or_default());
+            }
+            name @ ("add-matcher" | "remove-matcher") => {
+                if let Err(error) = self.problems.read_file(&command.data, name == "add-matcher") {
+                    self.warning(&format!("{name} {}: {error}", command.data.trim()));
                 }
             }
-            "remove-matcher" => self.problems.remove(command.property("owner").unwrap_or_default()),
             "group" | "endgroup" => self.line_of(stream, &command.name, &command.data),
             // An unset secret, say: a fork has none.
             "add-mask" if command.data.trim().is_empty() => {

@@ -233,6 +233,7 @@ jobs:
           echo '{"problemMatcher": [{"owner": "o", "pattern": [{"regexp": "^([^[]+) .rule.$", "message": 1}]}]}' > m.json
           echo ::add-matcher::m.json
       - run: tool; echo "$CUT, debug $RUNNER_DEBUG ${{ runner.debug }}"; echo 'matched [rule]'
+      - run: echo ::remove-matcher::m.json; echo 'passed over [rule]'
       - run: echo ~/.local/bin >> $GITHUB_PATH
       - run: tool | grep -q local/bin
 "#;
@@ -244,6 +245,7 @@ jobs:
         forge.place.run(&[&words[..], &["--var", "actions_step_debug=true"]].concat()).ended(0);
     let lines = ["| behind a link", "| of the job", "| cached", "| tool of venv", "| a, debug 1 1"];
     check_order(&said, &[&lines[..], &["error: matched"]].concat());
+    assert!(!said.out.contains("error: passed over"), "{said}");
 }
 
 #[test]

@@ -93,8 +93,8 @@ impl Problems {
         self.text(stream, end, secrets)
     }
 
-    /// Adds the matchers of a file, as the step calls it.
-    pub(in crate::runner) fn add(&self, path: &str) -> Result<(), String> {
+    /// Adds the matchers of a file, as the step calls it; or else removes them.
+    pub(in crate::runner) fn read_file(&self, path: &str, adds: bool) -> Result<(), String> {
         let Some(workspace) = &self.workspace else { return Ok(()) };
         let path = &as_steps_call(workspace, Path::new(path.trim()));
         let read = || {
@@ -104,7 +104,7 @@ impl Problems {
             Ok::<_, io::Error>(text)
         };
         let text = read().map_err(|error| error.to_string())?;
-        self.matchers.add(&text)
+        if adds { self.matchers.add(&text) } else { self.matchers.remove_all(&text) }
     }
 
     pub(in crate::runner) fn remove(&self, owner: &str) {
