@@ -339,11 +339,19 @@ impl Git<'_, '_> {
         self.run(&arguments).await
     }
 
+    /// Whether all of them came along. A pull would ask for them all the same, and fail for one that was not pushed.
+    async fn has_large_files(&mut self) -> bool {
+        let is_whole = |line: &str| line.split(' ').nth(1) == Some("*");
+        self.ask(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
+    }
+
     /// Large files and submodules, as far as they are wanted and not there.
     async fn bring_files(&mut self, kept: &Kept, fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
-            self.try_again(&["lfs", "pull", "origin"]).await?;
+            if fetched || !self.has_large_files().await {
+                self.try_again(&["lfs", "pull", "origin"]).await?;
+            }
         }
         let recursive: &[&str] = match self.checkout.submodules {
             Submodules::No => return Ok(()),
