@@ -68,6 +68,10 @@ impl Job<'_> {
                 self.run_composite(place, given, (&action, steps, &inputs), host).await
             }
             Runs::Node(stages) | Runs::Docker(_, stages) => {
+                if stages.pre.is_some() && !self.with_pre.contains(&action.name) {
+                    let name = &action.name;
+                    self.warn(place, &format!("`pre` of `{name}` is not run: the action was not there before the first step"));
+                }
                 self.stages.note(place, given.step, &action, &self.state.scope);
                 let condition = Condition::Step(given.step.condition.as_ref());
                 self.run_stage(place, given, (&action, &stages.main, &inputs), condition, host)

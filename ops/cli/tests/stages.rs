@@ -160,3 +160,15 @@ fn an_action_that_fails_with_an_older_node_than_it_asks_for_says_so() {
     ];
     forge.place.run(&words).ended(1).said("it asks for node 24 and ran with 20");
 }
+
+#[test]
+fn that_the_beginning_of_an_action_of_the_workspace_is_left_out_is_told() {
+    let forge = Forge { place: Place::empty() };
+    forge.publish("me/stages", "v1", &STAGES);
+    for (name, text) in STAGES {
+        forge.place.write(&format!("src/own/{name}"), text);
+    }
+    let steps = "steps: [uses: actions/checkout@v6, uses: ./own, uses: me/stages@v1]";
+    let said = forge.run_job(steps).ended(0).said("`pre` of `./own` is not run");
+    assert!(!said.out.contains("`pre` of `me/"), "{said}");
+}
