@@ -25,6 +25,10 @@ pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call>
     let secrets = match fields.get("secrets") {
         None => CallSecrets::None,
         Some(node) if node.text().as_deref() == Some("inherit") => CallSecrets::Inherit,
+        Some(node) if node.text().is_some_and(|it| !has_expression(&it)) => {
+            reader.wanted(node, "`secrets`", "`inherit` or a mapping");
+            CallSecrets::Inherit
+        }
         Some(node) => CallSecrets::Given(given(reader, node, allowed::JOB_ENV)),
     };
     Some(Call {

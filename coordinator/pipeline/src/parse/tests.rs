@@ -412,8 +412,8 @@ fn triggers_and_inputs_are_kept() {
   workflow_dispatch:
     inputs:
       level: {type: choice, options: [a, b], default: a, required: true}
-      dry: {type: boolean, default: true}
-      count: {type: number, default: 3}
+      dry: {type: boolean, default: true, required: 'false'}
+      count: {type: number, default: 3, required: 'true'}
       plain:
 jobs: {a: {runs-on: x, steps: []}}
 ";
@@ -422,7 +422,7 @@ jobs: {a: {runs-on: x, steps: []}}
     assert_eq!(pipeline.on[0].filters[1].patterns, ["src/**"]);
     let inputs = pipeline.inputs("workflow_dispatch");
     assert_eq!(inputs[0].kind, InputKind::Choice);
-    assert!(inputs[0].required);
+    assert!(inputs[0].required && !inputs[1].required && inputs[2].required);
     let defaults: Vec<_> = inputs.iter().map(|input| input.default.clone()).collect();
     assert_eq!(defaults, [Some("a".into()), Some(true.into()), Some("3".into()), None]);
 }

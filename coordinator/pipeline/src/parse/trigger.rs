@@ -395,7 +395,11 @@ fn input(
         None => InputKind::String,
     };
     let description = fields.get("description").and_then(Node::text).unwrap_or_default();
-    let required = reader.flag(fields, "required");
+    // Of a form only GitHub's editor minds quotes.
+    let required = match fields.get("required").and_then(Node::text).as_deref() {
+        Some(text @ ("true" | "false")) if !called => text == "true",
+        _ => reader.flag(fields, "required"),
+    };
     let options = fields.get("options").map(|node| {
         let options = reader.one_or_more(node, "`options`").iter();
         Vec::from_iter(options.filter_map(|option| reader.literal(option, "`options`")))

@@ -16,6 +16,7 @@ fn a_call_and_what_it_calls_have_to_fit() {
     let good = "with: {name: x}, secrets: inherit";
     for (call, wanted) in [
         (good.to_owned(), ""),
+        (format!("{good}s"), "ci.yml:3:48: `secrets` is a string, want `inherit` or a mapping"),
         ("with: {Name: x, flag: true, count: '3'}, secrets: {key: x}".into(), ""),
         ("with: {name: x, flag: '${{ github.ref }}'}, secrets: inherit".into(), ""),
         (
