@@ -140,7 +140,7 @@ pub enum Stream {
     Err,
 }
 
-/// How often a stream is read between two flushes, at most.
+/// How often a stream is read before the supervisor turns to something else, at most.
 pub(crate) const OUTPUT_READS_MAX: usize = 3;
 
 /// Takes a process's output. None of the calls may block for long: the supervisor waits.

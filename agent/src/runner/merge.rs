@@ -15,7 +15,7 @@ use crate::process::{OUTPUT_READS_MAX, Stream};
 /// Longest line that waits for its end, bytes.
 const WAITING_BYTES_MAX: usize = 64 << 10;
 
-/// Most that waits for a flush, bytes: a full pipe for each read, and a line from before.
+/// Most that waits for a flush, bytes: a full pipe for each read of a turn, and a line from before.
 const SAID_BYTES_MAX: usize = (OUTPUT_READS_MAX + 1) * WAITING_BYTES_MAX;
 
 #[derive(Debug)]

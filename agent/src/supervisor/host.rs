@@ -20,7 +20,7 @@ use super::end::Reaper;
 use super::frames::{FrameBuffer, Line, NotStarted, OUTPUT_FRAME_BYTES_MAX, Order, Report};
 use super::running::Running;
 use super::start::{Inherited, OOM_SCORE_FILE, Options, settle};
-use super::streams::read_both;
+use super::streams::{Said, read_both};
 use super::system::{Piece, Reaped, read_some, reap_one, set_nonblocking, spawn};
 use super::tree::{descendants, signal_all, stop_all};
 use crate::clock::boottime_ms;
@@ -139,7 +139,9 @@ impl Host {
     }
 
     fn wait(&mut self) -> io::Result<Ready> {
-        let timeout = self.next_wake_ms();
+        let room = self.backlog.len() < BACKLOG_BYTES_MAX;
+        let reads_on = room && self.running.iter().any(|running| running.lacks_flush);
+        let timeout = if reads_on { PollTimeout::ZERO } else { self.next_wake_ms() };
         let mut fds = vec![
             PollFd::new(self.orders.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.children.as_fd(), PollFlags::POLLIN),
@@ -147,7 +149,6 @@ impl Host {
         let want_write = !self.backlog.is_empty();
         let write_flags = if want_write { PollFlags::POLLOUT } else { PollFlags::empty() };
         fds.push(PollFd::new(self.reports.as_fd(), write_flags));
-        let room = self.backlog.len() < BACKLOG_BYTES_MAX;
         let first_pipe = fds.len();
         let running = self.running.iter().filter(|_| room);
         let pipes = running.flat_map(|running| &running.pipes);
@@ -163,7 +164,7 @@ impl Host {
             // Nobody reads the reports any more.
             agent_gone: fds[2].revents().is_some_and(|flags| flags.contains(PollFlags::POLLERR)),
             orders: any(&fds[0]),
-            output: fds[first_pipe..first_stray].iter().any(any),
+            output: reads_on || fds[first_pipe..first_stray].iter().any(any),
             strays: fds[first_stray..].iter().any(any),
         })
     }
@@ -415,10 +416,12 @@ impl Host {
     }
 
     fn read_output(&mut self) {
-        for Running { line, pipes, .. } in &mut self.running {
-            let said = read_both(pipes);
-            let flush = (!said.is_empty()).then_some(Report::Flush(*line));
-            let said = said.into_iter().map(|(stream, bytes)| Report::Output(*line, stream, bytes));
+        for Running { line, pipes, lacks_flush, .. } in &mut self.running {
+            let Said { pieces, is_whole } = read_both(pipes);
+            let is_due = std::mem::replace(lacks_flush, !is_whole) || !pieces.is_empty();
+            let flush = (is_due && is_whole).then_some(Report::Flush(*line));
+            let said =
+                pieces.into_iter().map(|(stream, bytes)| Report::Output(*line, stream, bytes));
             said.chain(flush).for_each(|it| self.backlog.extend_from_slice(&it.encode()));
         }
     }

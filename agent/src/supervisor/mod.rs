@@ -326,7 +326,7 @@ impl Supervisor {
         self.lease.send_encoded(&order).await?;
         let was_alone = ear.is_alone();
         let mut told = false;
-        let mut show_at = None;
+        let (mut show_at, mut is_flushed) = (None, true);
         loop {
             let report = tokio::select! {
                 report = ear.next() => report?,
@@ -348,12 +348,13 @@ impl Supervisor {
                     silent_at = Some(Instant::now() + more);
                     continue;
                 }
-                () = sleep_until(show_at) => {
+                () = sleep_until(show_at), if is_flushed => {
                     show_at = None;
                     output.show_open_lines();
                     continue;
                 }
             };
+            is_flushed = !matches!(report, Report::Output(..));
             match report {
                 Report::Output(_, stream, bytes) => {
                     output.write(stream, &bytes);

@@ -26,6 +26,8 @@ pub(super) struct Running {
     pid: Pid,
     /// Of its streams, those that somebody can still write to.
     pub(super) pipes: Vec<(Stream, PipeReader)>,
+    /// What was read of them waits for the next read to be shown.
+    pub(super) lacks_flush: bool,
     pub(super) exit: Exit,
     /// What earlier steps left running: it may serve later ones.
     earlier: Vec<Pid>,
@@ -57,6 +59,7 @@ impl Running {
             line,
             pid,
             pipes,
+            lacks_flush: false,
             exit: Exit::default(),
             earlier,
             beside: false,

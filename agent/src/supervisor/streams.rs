@@ -9,9 +9,16 @@ use super::frames::OUTPUT_FRAME_BYTES_MAX;
 use super::system::{Piece, read_some};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
-/// What the pipes have now, stdout's first: what it masks is known then, and a reason on stderr stands last. Those that
-/// have ended go.
-pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>) -> Vec<(Stream, Vec<u8>)> {
+/// What both streams had.
+pub(super) struct Said {
+    /// stdout's first: what it masks is known then, and a reason on stderr stands last.
+    pub(super) pieces: Vec<(Stream, Vec<u8>)>,
+    /// One of them paused. Else nothing of it may be shown before more is read.
+    pub(super) is_whole: bool,
+}
+
+/// Pipes that have ended go.
+pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>) -> Said {
     let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
     in_turns(|stream| {
         let at = pipes.iter().position(|it| it.0 == stream)?;
@@ -25,12 +32,13 @@ pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>) -> Vec<(Stream, V
 }
 
 /// Where neither ever pauses, the last read is of stdout: commands are written there.
-fn in_turns(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> Vec<(Stream, Vec<u8>)> {
-    let mut said = Vec::from_iter(read(Stream::Out).map(|it| (Stream::Out, it)));
-    let turns = [Stream::Err, Stream::Out].into_iter().cycle().take(2 * (OUTPUT_READS_MAX - 1));
-    said.extend(turns.map_while(|stream| Some((stream, read(stream)?))));
-    said.sort_by_key(|it| it.0);
-    said
+fn in_turns(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> Said {
+    let mut pieces = Vec::from_iter(read(Stream::Out).map(|it| (Stream::Out, it)));
+    let (first, more) = (pieces.len(), 2 * (OUTPUT_READS_MAX - 1));
+    let turns = [Stream::Err, Stream::Out].into_iter().cycle().take(more);
+    pieces.extend(turns.map_while(|stream| Some((stream, read(stream)?))));
+    pieces.sort_by_key(|it| it.0);
+    Said { is_whole: pieces.len() < first + more, pieces }
 }
 
 #[cfg(test)]
@@ -42,7 +50,8 @@ mod tests {
         check(&["", "value", "mask", ""], "mask value");
         check(&["a", "b", "value", "mask", ""], "a value b mask");
         check(&["a", ""], "a");
-        check(&["a", "b", "c", "value", "mask"], "a c mask b value");
+        check(&["a", "b", "c", "value", "mask"], "a c mask b value …");
+        check(&["", "a", "b", "c", "value"], "b value a c …");
     }
 
     /// `reads`: what stdout and stderr have in turns.
@@ -53,7 +62,7 @@ mod tests {
             assert_eq!(asked, stream);
             (!text.is_empty()).then(|| text.as_bytes().to_vec())
         });
-        let said = Vec::from_iter(said.into_iter().map(|it| it.1)).join(&b' ');
-        assert_eq!(String::from_utf8_lossy(&said), want);
+        let text = Vec::from_iter(said.pieces.into_iter().map(|it| it.1)).join(&b' ');
+        assert_eq!(String::from_utf8_lossy(&text) + if said.is_whole { "" } else { " …" }, want);
     }
 }
