@@ -31,7 +31,8 @@ pub(in crate::runner) struct Problems {
     instead: Option<PathBuf>,
     /// Of each stream, the line that is not whole yet.
     open: [String; 2],
-    found: Halves,
+    /// Of each for itself, as under GitHub's runner.
+    found: [Halves; 2],
 }
 
 impl Problems {
@@ -77,7 +78,7 @@ impl Problems {
             // One that is cut before it is masked may end in half a secret.
             if line.len() <= LINE_BYTES_MAX {
                 for line in secrets.mask(&line).trim_end_matches(['\r', '\n']).split('\r') {
-                    problems.extend(self.matchers.read(line, &mut self.found));
+                    problems.extend(self.matchers.read(line, &mut self.found[stream as usize]));
                 }
             }
         }
@@ -158,5 +159,23 @@ impl Problems {
             self.file(workspace, &inside).ok()?;
             Some(inside.strip_prefix(&self.source_at).unwrap_or(&inside).display().to_string())
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_of_the_other_stream_parts_no_problem() {
+        let mut problems = Problems::default();
+        let file = r#"{"problemMatcher": [{"owner": "o", "pattern": [
+            {"regexp": "^in (.*)", "file": 1}, {"regexp": "^- (.*)", "message": 1, "loop": true}]}]}"#;
+        problems.matchers.add(file).unwrap();
+        let said =
+            [(Stream::Out, "in a\n- one\n"), (Stream::Err, "50%\n"), (Stream::Out, "- two\n")];
+        let found =
+            said.into_iter().flat_map(|(it, text)| problems.text(it, text, &Secrets::default()));
+        assert_eq!(Vec::from_iter(found.map(|it| it.message)), ["one", "two"]);
     }
 }
