@@ -7,8 +7,8 @@ use nix::sys::statfs::{self, FsType, Statfs};
 use nix::sys::statvfs::FsFlags;
 use rustix::fs::{AtFlags, StatxFlags};
 
-/// File systems that date every change by the kernel's clock, writes through memory maps
-/// too, and let nobody set the time of the change.
+/// File systems that date every change by the kernel's clock, and let nobody set the time of the change. Through a memory
+/// map only the first write counts until the page has gone to the disk.
 const KERNEL_DATED: [FsType; 4] = [
     // ext2, ext3 and ext4 have one number.
     statfs::EXT4_SUPER_MAGIC,
