@@ -35,6 +35,8 @@ const CRITICAL_OF_LOW: u64 = 8;
 /// What has to be free besides, before a disk that was low is so no more: a part of low.
 /// Else leadership would come and go with every blob.
 const RECOVERED_OF_LOW: u64 = 4;
+/// The part of a disk that is too small for the store's bound which blobs get, in hundredths.
+const STORE_PERCENT: u64 = 60;
 /// So many more files must fit.
 const FILES_MIN: u64 = 100;
 /// How often the task looks.
@@ -147,6 +149,26 @@ impl Disk {
                 tracing::warn!(%error, "the disk does not say how full it is");
                 (Room::Enough, u64::MAX)
             }
+        }
+    }
+
+    /// Its size, and its marks; none where nobody looks.
+    fn marks(&self) -> Option<(u64, Marks)> {
+        let stat = statvfs(&self.dir).ok().filter(|it| self.low != Some(0) && it.blocks() > 0)?;
+        let total = stat.blocks() * stat.fragment_size();
+        Some((total, Marks::of(total, self.low)))
+    }
+
+    /// What blobs leave free, bytes: no upload is to stop the coordinator.
+    pub(crate) fn left_by_blobs(&self) -> u64 {
+        self.marks().map_or(0, |(_, it)| it.critical.saturating_add(it.critical / 2))
+    }
+
+    /// The store's bound, bytes. One that the disk cannot hold would never be reached, so that nothing would go.
+    pub(crate) fn bound_of_store(&self, configured: u64) -> u64 {
+        match self.marks().filter(|(total, it)| configured > total.saturating_sub(it.low)) {
+            Some((total, _)) => configured.min(total / 100 * STORE_PERCENT),
+            None => configured,
         }
     }
 

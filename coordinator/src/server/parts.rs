@@ -90,7 +90,8 @@ impl Parts {
         if self.documents.front().origin().is_some() {
             return Ok(());
         }
-        let store = self.documents.front().store().clone();
+        let (store, bytes_max) =
+            (self.documents.front().store().clone(), self.disk.bound_of_store(bytes_max));
         // Weak: they hold the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
         let named = Box::new(move || needed::in_own_store(&replica, &documents, bytes_max));
@@ -112,9 +113,10 @@ pub(super) fn open(
     // In front of an origin it is a copy, and whatever is read from it is hashed.
     let durable = origin.is_none();
     // Of an origin nothing goes before it is known what must stay.
-    let bytes_max = if durable { u64::MAX } else { config.store_bytes_max };
+    let bytes_max = if durable { u64::MAX } else { disk.bound_of_store(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("open the store")?;
+    store.leave_free(disk.left_by_blobs());
     let actions = ActionCache::open(&store).context("open the action cache")?;
     // Mostly there is none.
     let _ = agent.send(store.clone());

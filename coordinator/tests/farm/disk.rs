@@ -6,6 +6,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use steading_coordinator::{Config, ObjectStore};
+use steading_model::DigestFunction::Blake3;
 use steading_proto::v1::Conclusion::Success;
 use steading_proto::v1::GetClusterStatusRequest;
 use steading_proto::v1::cluster_client::ClusterClient;
@@ -43,6 +44,24 @@ async fn a_full_disk_refuses_submissions_and_lets_what_runs_end() {
     assert_eq!(ended(&farm.run(run).await).1, Success);
     disk.free();
     farm.submit("r2", ONE).await;
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn blobs_make_room_on_a_disk_that_is_smaller_than_their_bound_and_never_take_the_last() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = SmallDisk::mount(dir.path()) else { return };
+    let farm = Farm::start_with(Config { segment_bytes: 1 << 20, ..config(dir.path()) }).await;
+    let put = |byte: u8, bytes: usize| farm.coordinator.store().put(Blake3, &vec![byte; bytes]);
+    farm.coordinator.store().wait_scanned();
+    // More than the disk holds.
+    for byte in 1..=25 {
+        put(byte, 4 << 20).unwrap();
+    }
+    disk.fill_up_to(LOW / 3);
+    let refused = put(26, 2 << 20).unwrap_err();
+    assert!(format!("{refused:?}").contains("StorageFull"), "{refused:?}");
+    put(26, 1 << 10).unwrap();
     farm.stop().await;
 }
 

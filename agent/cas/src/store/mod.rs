@@ -123,6 +123,8 @@ struct Shared {
     index: Mutex<Index>,
     /// Bytes in `tmp/` of blobs that come in pieces.
     arriving: AtomicU64,
+    /// See [`Store::leave_free`].
+    left_free: AtomicU64,
     /// One for each folder of blobs, by the first byte of their hashes. Shared by whoever
     /// puts a file in place and tells the index, or opens one; alone for whoever removes one from both, or writes one there.
     places: [RwLock<()>; 256],
@@ -175,6 +177,7 @@ impl Store {
             options,
             index: Mutex::default(),
             arriving: AtomicU64::new(0),
+            left_free: AtomicU64::new(0),
             places: [const { RwLock::new(()) }; 256],
             group: Mutex::default(),
             bound: OnceLock::new(),
@@ -333,6 +336,12 @@ impl Store {
         let first = self.0.shared.bound.set(Bound { bytes_max, named });
         assert!(first.is_ok(), "a store is bounded once");
         self.evict();
+    }
+
+    /// From now on the disk counts as full where a blob would leave less than so many bytes of it; a large one, twice as many, so
+    /// that results can still be told. For who has more to write than blobs.
+    pub fn leave_free(&self, bytes: u64) {
+        self.0.shared.left_free.store(bytes, Ordering::Relaxed);
     }
 
     /// Removes least recently used blobs until nine tenths of the bound are left, if

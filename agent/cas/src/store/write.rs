@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use nix::sys::statvfs::{Statvfs, fstatvfs};
 use nix::sys::time::TimeSpec;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction};
@@ -346,6 +347,15 @@ impl TmpFile {
     /// The file's own position stays.
     pub(super) fn write_at(&self, bytes: &[u8], at: u64) -> Result<(), StoreError> {
         let file = self.file.as_ref().expect("a file is written before it is closed");
+        let (len, left) =
+            (bytes.len() as u64, self.store.0.shared.left_free.load(Ordering::Relaxed));
+        let left = left.saturating_mul(if at + len > SMALL_FILE_BYTES { 2 } else { 1 });
+        let is_short = |it: Statvfs| {
+            it.blocks_available().saturating_mul(it.fragment_size()) < left.saturating_add(len)
+        };
+        if left > 0 && fstatvfs(file).is_ok_and(is_short) {
+            return Err(self.error("write", io::Error::from(Errno::ENOSPC)));
+        }
         file.write_all_at(bytes, at).map_err(|error| self.error("write", error))
     }
 
