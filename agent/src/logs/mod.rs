@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use steading_model::limits::STEP_LOG_BYTES_MAX;
+use steading_pipeline::job::Annotation;
 use tokio::sync::watch;
 
 pub use ship::ship;
@@ -42,6 +43,9 @@ struct Stream {
     file: Option<File>,
     /// Bytes in the file.
     len: u64,
+    /// Bytes that could not be written since the last that could, and of all time.
+    gap: u64,
+    lost: u64,
 }
 
 impl JobLogs {
@@ -62,8 +66,8 @@ impl JobLogs {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Appends to a stream. A log that cannot be written never fails its job: what
-    /// happened is traced and the bytes are lost.
+    /// Appends to a stream. A log that cannot be written never fails its job: the
+    /// bytes are lost, and it says so where it goes on.
     pub fn append(&self, stream: u32, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -73,7 +77,13 @@ impl JobLogs {
             appended = self.try_append(stream, bytes);
         }
         if let Err(error) = appended {
-            tracing::warn!(stream, %error, "log cannot be written");
+            let mut streams = self.shared.streams.lock();
+            let state = streams.entry(stream).or_default();
+            if state.gap == 0 {
+                tracing::warn!(stream, %error, "log cannot be written");
+            }
+            state.gap += bytes.len() as u64;
+            state.lost += bytes.len() as u64;
         }
         self.shared.changed.send_modify(|count| *count += 1);
     }
@@ -88,6 +98,17 @@ impl JobLogs {
     /// Streams that hold anything, with their length in bytes.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
         self.shared.streams.lock().iter().map(|(stream, state)| (*stream, state.len)).collect()
+    }
+
+    /// A warning, where something could not be written: a gap at a log's end has no mark.
+    pub fn loss(&self) -> Option<Annotation> {
+        let streams = self.shared.streams.lock();
+        let step = *streams.iter().find(|(_, it)| it.lost > 0)?.0;
+        let bytes: u64 = streams.values().map(|it| it.lost).sum();
+        let message = format!(
+            "{bytes} bytes of the log are lost: the agent could not write them, as on a full disk"
+        );
+        Some(Annotation { level: "warning".to_owned(), message, step, ..Annotation::default() })
     }
 
     /// The file of a stream.
@@ -123,12 +144,23 @@ impl JobLogs {
         if state.file.is_none() {
             state.file = Some(create(&self.shared.dir, &self.path(stream))?);
         }
+        let behind_gap = (state.gap > 0).then(|| {
+            let notice = format!(
+                "\n[steading] {} bytes are lost here: the agent could not write them\n",
+                state.gap
+            );
+            [notice.as_bytes(), bytes].concat()
+        });
+        let bytes = behind_gap.as_deref().unwrap_or(bytes);
         let room = STEP_LOG_BYTES_MAX.saturating_sub(state.len) as usize;
         if bytes.len() <= room {
-            return state.write(bytes);
+            state.write(bytes)?;
+        } else {
+            // Now above the bound, so nothing more is taken.
+            state.write(&[&bytes[..room], CUT_NOTICE].concat())?;
         }
-        // Now above the bound, so nothing more is taken.
-        state.write(&[&bytes[..room], CUT_NOTICE].concat())
+        state.gap = 0;
+        Ok(())
     }
 }
 
@@ -170,5 +202,20 @@ mod tests {
         logs.close();
         logs.append(3, b"late");
         assert_eq!(fs::read(logs.path(3)).unwrap(), b"one two");
+    }
+
+    #[test]
+    fn a_log_says_where_something_is_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("logs");
+        fs::write(&folder, "in the way").unwrap();
+        let logs = JobLogs::new(folder.clone());
+        ["one\n", "two\n"].iter().for_each(|line| logs.append(2, line.as_bytes()));
+        fs::remove_file(folder).unwrap();
+        ["three\n", "four\n"].iter().for_each(|line| logs.append(2, line.as_bytes()));
+        let want =
+            "\n[steading] 8 bytes are lost here: the agent could not write them\nthree\nfour\n";
+        assert_eq!(fs::read_to_string(logs.path(2)).unwrap(), want);
+        assert!(logs.loss().unwrap().message.starts_with("8 bytes of the log are lost"));
     }
 }

@@ -98,6 +98,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     *held.slot.lock() = Some(place.index);
     let folder = agent.home.logs();
     let logs = JobLogs::with_reserve(folder.path(), agent.home.reserve());
+    held.logs.get_or_init(|| logs.clone());
     let mut shipping = JoinSet::new();
     let stop_shipping = CancellationToken::new();
     shipping.spawn(ship(agent.agents.clone(), held.lease, logs.clone(), stop_shipping.clone()));
@@ -131,6 +132,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         logs.append(JOB_LOG_STREAM, format!("##[error]{}\n", end.message).as_bytes());
     }
     logs.close();
+    end.result.annotations.extend(logs.loss());
     let (mut place, has_log) = (Some(place), !logs.lengths().is_empty());
     let went_well = end.conclusion == Conclusion::Success;
     let clear = async {

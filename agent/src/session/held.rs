@@ -11,6 +11,7 @@ use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::logs::JobLogs;
 use crate::runner::{JobEnd, Signals};
 use crate::supervisor::{LeaseHandle, boottime_ms};
 
@@ -32,6 +33,8 @@ pub(super) struct Held {
     ended_for: OnceLock<String>,
     /// Where it runs, until that is another job's.
     pub(super) slot: Mutex<Option<u32>>,
+    /// They are on the same disk.
+    pub(super) logs: OnceLock<JobLogs>,
     /// The coordinator said that the lease is no longer held: what runs ends, and only a
     /// result that was there by then is told, for the record.
     pub(super) refused: CancellationToken,
@@ -66,6 +69,11 @@ impl Held {
         let leaving = CancellationToken::new();
         let signals = Signals { stop: leaving.child_token(), ..Signals::default() };
         Self { lease, signals, leaving, before, ..Self::default() }
+    }
+
+    /// What its logs take of the disk.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.logs.get().map_or(0, |logs| logs.lengths().into_values().sum())
     }
 
     /// The lease lasts until then. Never shortens it.

@@ -283,9 +283,10 @@ impl Agent {
             .filter_map(|held| Some((held.clone(), folders((*held.slot.lock())?))))
             .collect();
         let measure = move || {
-            let used = |(held, folders): (_, [PathBuf; 2])| {
+            let used = |(held, folders): (Arc<Held>, [PathBuf; 2])| {
                 let [one, other] = folders.map(|folder| usage(&folder).unwrap_or_default());
-                let (bytes, files) = (one.bytes + other.bytes, one.files + other.files);
+                let (bytes, files) =
+                    (one.bytes + other.bytes + held.log_bytes(), one.files + other.files);
                 (held, Usage { bytes, files })
             };
             look.full_by(running.into_iter().map(used).collect())
@@ -353,6 +354,7 @@ impl Agent {
         let look = Look::at(&self.config.data_dir).ok().filter(Look::is_full)?;
         let folder = self.home.slot((*held.slot.lock())?);
         let used = blocking(move || usage(&folder)).await.ok()?.ok()?;
+        let used = Usage { bytes: used.bytes + held.log_bytes(), ..used };
         look.full_by(vec![((), used)]).map(|((), used)| of_a_full_disk(used))
     }
 }

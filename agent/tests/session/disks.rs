@@ -60,6 +60,21 @@ async fn a_job_that_failed_for_what_another_one_wrote_is_tried_again_though_that
 }
 
 #[tokio::test]
+async fn a_job_whose_log_fills_the_disk_is_not_tried_again_and_hears_what_is_lost() {
+    if !is_root() {
+        return;
+    }
+    let Some((mut farm, _disk)) = on_a_small_disk(54 << 20).await else { return };
+    farm.hello(&[]).await;
+    farm.run(1, &["yes $(seq 1000) | head -c 12M; exit 1"]).await;
+    let report = farm.completed().await;
+    assert!(report.message.contains("disk was full, and this job had"), "{}", report.message);
+    let told = farm.result(&report).annotations;
+    assert!(told.iter().any(|it| it.message.contains("bytes of the log are lost")), "{told:?}");
+    farm.stop().await;
+}
+
+#[tokio::test]
 async fn an_agent_without_room_takes_no_jobs_and_says_why() {
     if !is_root() {
         return;
