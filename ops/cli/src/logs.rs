@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use steading_model::RunId;
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM, STAGES_FROM};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -333,7 +333,15 @@ fn heading(stream: u32, names: &HashMap<u32, String>) -> String {
     if stream == JOB_LOG_STREAM {
         return "--- job\n".to_owned();
     }
-    let name = names.get(&stream).map_or("", String::as_str);
+    // Of an attempt that was given back there is no result, which would have the names.
+    let name = names.get(&stream).filter(|it| !it.is_empty()).map_or_else(
+        || match stream {
+            ..STAGES_FROM => "",
+            FIRST_STAGES_FROM.. => "before the steps",
+            _ => "after the steps",
+        },
+        String::as_str,
+    );
     format!("--- {}\n", called(stream, name).trim_end())
 }
 
@@ -347,6 +355,7 @@ mod tests {
         assert_eq!(heading(0, &names), "--- step 1 Compile\n");
         assert_eq!(heading(1, &names), "--- step 2\n");
         assert_eq!(heading(1_000, &names), "--- Post Compile\n");
+        assert_eq!(heading(1_001, &names), "--- after the steps\n");
         assert_eq!(heading(JOB_LOG_STREAM, &names), "--- job\n");
     }
 }
