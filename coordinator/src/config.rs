@@ -31,7 +31,7 @@ pub struct Config {
     /// Size of one segment of the write-ahead log, bytes. Preallocated, so that an
     /// append needs no change of the file's metadata.
     pub segment_bytes: u64,
-    /// The blobs' bound, bytes; where the disk cannot hold that, 60 % of the disk. Least recently used go first.
+    /// The blobs' bound, bytes; where less fits until the disk is low, three quarters of that. Least recently used go first.
     pub store_bytes_max: u64,
     /// Memory for blobs on their way in or out over TLS, bytes. What does not fit waits for its turn.
     pub transfer_bytes_max: u64,

@@ -35,8 +35,8 @@ const CRITICAL_OF_LOW: u64 = 8;
 /// What has to be free besides, before a disk that was low is so no more: a part of low.
 /// Else leadership would come and go with every blob.
 const RECOVERED_OF_LOW: u64 = 4;
-/// The part of a disk that is too small for the store's bound which blobs get, in hundredths.
-const STORE_PERCENT: u64 = 60;
+/// Where the store's bound is more than fits until the disk is low: the part of that which blobs get, in hundredths.
+const STORE_PERCENT: u64 = 75;
 /// So many more files must fit.
 const FILES_MIN: u64 = 100;
 /// How often the task looks.
@@ -166,10 +166,16 @@ impl Disk {
 
     /// The store's bound, bytes. One that the disk cannot hold would never be reached, so that nothing would go.
     pub(crate) fn bound_of_store(&self, configured: u64) -> u64 {
-        match self.marks().filter(|(total, it)| configured > total.saturating_sub(it.low)) {
-            Some((total, _)) => configured.min(total / 100 * STORE_PERCENT),
-            None => configured,
-        }
+        // At least a tenth, where the mark is beyond all reason.
+        let room = self.marks().map(|(total, it)| total.saturating_sub(it.low).max(total / 10));
+        let Some(room) = room.filter(|room| configured > *room) else { return configured };
+        let bytes = room / 100 * STORE_PERCENT;
+        tracing::info!(
+            store_bytes_max = configured,
+            bytes,
+            "the disk is smaller than the store's bound, which is lowered"
+        );
+        bytes
     }
 
     /// What is wrong with another folder's disk, whose room is judged by the same marks. Blocks.

@@ -193,7 +193,7 @@ pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, 
     let at = at.filter(|_| walked.is_ok()).unwrap_or_else(|| "a directory".to_owned());
     Err(Status::failed_precondition(format!(
         "blob `{first}` of the source is missing ({at}): submit again, which brings it. If it goes missing again \
-         and `stead status` finds nothing, the store is too small for the sources of all open runs: raise `store_bytes_max`"
+         and `stead status` finds nothing, the store is too small for the sources of all open runs: raise `store_bytes_max`, or enlarge its disk"
     )))
 }
 

@@ -116,7 +116,8 @@ pub(super) fn open(
     let bytes_max = if durable { u64::MAX } else { disk.bound_of_store(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("open the store")?;
-    store.leave_free(disk.left_by_blobs());
+    // A copy makes room by itself, and what is read passes through it.
+    store.leave_free(if durable { disk.left_by_blobs() } else { 0 });
     let actions = ActionCache::open(&store).context("open the action cache")?;
     // Mostly there is none.
     let _ = agent.send(store.clone());

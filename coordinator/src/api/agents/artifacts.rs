@@ -36,7 +36,7 @@ impl AgentsService {
         if !lacked().await?.is_empty() {
             return Err(Status::not_found(format!(
                 "`root_digest` names `{root}`, which is not in the store: it was not put, or evicted from \
-                 one whose `store_bytes_max` is too small for it"
+                 one whose disk or `store_bytes_max` is too small for it"
             )));
         }
         if documents.front().origin().is_none() {
@@ -48,7 +48,7 @@ impl AgentsService {
             if let lacked @ 1.. = documents.front().publish(function, all).await?.len() {
                 return Err(Status::failed_precondition(format!(
                     "the coordinator has evicted {lacked} of its blobs while it was uploaded: its \
-                     `store_bytes_max` is too small for it"
+                     disk or `store_bytes_max` is too small for it"
                 )));
             }
         }
