@@ -152,17 +152,16 @@ fn run(place: &Place, steps: &str, more: &[&str]) -> Said {
 }
 
 #[test]
-fn large_files_that_came_along_are_not_asked_of_the_forge() {
+fn large_files_that_came_along_need_not_be_at_the_forge() {
     let place = repository();
     // In the place of git-lfs 3.3, which marks a file that only points to its content with `-`.
-    let program = "#!/bin/sh\ncase $1 in ls-files) echo \"4d7a214614 $MARK a - b.bin\";; pull) echo asks the forge; esac\n";
+    let program = "#!/bin/sh\ncase $1 in ls-files) echo \"4d7a214614 $MARK a - b.bin\";; pull) exit 2; esac\n";
     place.write("git-lfs", program);
     let steps = "- uses: actions/checkout@v6
                  - run: install git-lfs $RUNNER_TEMP && echo $RUNNER_TEMP >>$GITHUB_PATH
                  - {uses: actions/checkout@v6, with: {lfs: true}}";
     place.write("ci.yml", pipeline(steps));
-    for (mark, asks) in [("MARK=*", false), ("MARK=-", true)] {
-        let said = place.run(&["run", "ci.yml", "--verbose", "--env", mark]).ended(0);
-        assert_eq!(said.out.contains("asks the forge"), asks, "{said}");
+    for (mark, code) in [("MARK=*", 0), ("MARK=-", 1)] {
+        place.run(&["run", "ci.yml", "--verbose", "--env", mark]).ended(code).said("git lfs pull");
     }
 }

@@ -339,7 +339,7 @@ impl Git<'_, '_> {
         self.run(&arguments).await
     }
 
-    /// Whether all of them came along. A pull would ask for them all the same, and fail for one that was not pushed.
+    /// Whether all of them came along. A pull then only fills `.git`, and fails for one that was not pushed.
     async fn has_large_files(&mut self) -> bool {
         let is_whole = |line: &str| line.split(' ').nth(1) == Some("*");
         self.ask(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
@@ -351,6 +351,8 @@ impl Git<'_, '_> {
             self.run(&["lfs", "install", "--local"]).await?;
             if fetched || !self.has_large_files().await {
                 self.try_again(&["lfs", "pull", "origin"]).await?;
+            } else if self.run(&["lfs", "pull", "origin"]).await.is_err() {
+                self.output.line("all large files came along, so it goes on without the forge's");
             }
         }
         let recursive: &[&str] = match self.checkout.submodules {
