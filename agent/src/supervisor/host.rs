@@ -20,7 +20,7 @@ use super::end::Reaper;
 use super::frames::{FrameBuffer, Line, NotStarted, OUTPUT_FRAME_BYTES_MAX, Order, Report};
 use super::running::Running;
 use super::start::{Inherited, OOM_SCORE_FILE, Options, settle};
-use super::streams::{Said, read_both};
+use super::streams::{Held, read_both};
 use super::system::{Piece, Reaped, read_some, reap_one, set_nonblocking, spawn};
 use super::tree::{descendants, signal_all, stop_all};
 use crate::clock::boottime_ms;
@@ -140,7 +140,7 @@ impl Host {
 
     fn wait(&mut self) -> io::Result<Ready> {
         let room = self.backlog.len() < BACKLOG_BYTES_MAX;
-        let reads_on = room && self.running.iter().any(|running| running.lacks_flush);
+        let reads_on = room && self.running.iter().any(|running| running.held != Held::Nothing);
         let timeout = if reads_on { PollTimeout::ZERO } else { self.next_wake_ms() };
         let mut fds = vec![
             PollFd::new(self.orders.as_fd(), PollFlags::POLLIN),
@@ -416,13 +416,10 @@ impl Host {
     }
 
     fn read_output(&mut self) {
-        for Running { line, pipes, lacks_flush, .. } in &mut self.running {
-            let Said { pieces, is_whole } = read_both(pipes);
-            let is_due = std::mem::replace(lacks_flush, !is_whole) || !pieces.is_empty();
-            let flush = (is_due && is_whole).then_some(Report::Flush(*line));
-            let said =
-                pieces.into_iter().map(|(stream, bytes)| Report::Output(*line, stream, bytes));
-            said.chain(flush).for_each(|it| self.backlog.extend_from_slice(&it.encode()));
+        let is_alone = self.running.len() == 1;
+        for Running { line, pipes, held, .. } in &mut self.running {
+            let reports = held.turn(*line, read_both(pipes), is_alone);
+            reports.iter().for_each(|it| self.backlog.extend_from_slice(&it.encode()));
         }
     }
 

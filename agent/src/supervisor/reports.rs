@@ -83,6 +83,18 @@ impl Drop for Ear {
 }
 
 impl Desk {
+    /// Waits until those who run something beside this line have taken all that they were told: it may mask what this one shows.
+    async fn others_have_heard(&self, line: Line) {
+        let is_behind = |(of, to): &(&Line, &Sender<Report>)| {
+            ![0, line].contains(of) && to.capacity() < WAITING_MAX
+        };
+        let behind =
+            Vec::from_iter(self.lines.lock().iter().filter(is_behind).map(|it| it.1.clone()));
+        for to in behind {
+            let _ = to.reserve_many(WAITING_MAX).await;
+        }
+    }
+
     fn take(&self) -> (Line, Receiver<Report>) {
         let (sender, heard) = mpsc::channel(WAITING_MAX);
         let line = self.next.fetch_add(1, Ordering::Relaxed);
@@ -110,6 +122,9 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
             Report::Frozen => tracing::warn!("lease is over: processes are frozen"),
             Report::Thawed => tracing::info!("lease goes on: processes are thawed"),
             report => {
+                if let Report::Flush(line) = report {
+                    desk.others_have_heard(line).await;
+                }
                 let to = desk.lines.lock().get(&report.line().unwrap_or(0)).cloned();
                 if let Some(to) = to {
                     // Who does not listen any more wants nothing.

@@ -8,6 +8,7 @@ use rustix::process::WaitStatus;
 use steading_model::limits::{INTERRUPT_GRACE_MS, KILL_GRACE_MS, TERM_GRACE_MS};
 
 use super::frames::Line;
+use super::streams::Held;
 use super::tree::{descendants, signal_all};
 use crate::clock::boottime_ms;
 use crate::process::{Exit, Stream};
@@ -26,8 +27,7 @@ pub(super) struct Running {
     pid: Pid,
     /// Of its streams, those that somebody can still write to.
     pub(super) pipes: Vec<(Stream, PipeReader)>,
-    /// What was read of them waits for the next read to be shown.
-    pub(super) lacks_flush: bool,
+    pub(super) held: Held,
     pub(super) exit: Exit,
     /// What earlier steps left running: it may serve later ones.
     earlier: Vec<Pid>,
@@ -59,7 +59,7 @@ impl Running {
             line,
             pid,
             pipes,
-            lacks_flush: false,
+            held: Held::Nothing,
             exit: Exit::default(),
             earlier,
             beside: false,
@@ -97,7 +97,7 @@ impl Running {
     pub(super) fn is_over(&self, now: u64) -> bool {
         self.wait_until_ms.is_some_and(|until| {
             let gone = || self.stop.is_none() || self.tree().is_empty();
-            now >= until || (self.pipes.is_empty() && gone())
+            now >= until || (self.pipes.is_empty() && self.held == Held::Nothing && gone())
         })
     }
 

@@ -1,20 +1,46 @@
 //! In which order the two streams of a process are read.
 //!
 //! What one of them shows may just have been masked through the other, also between two reads. So a stream that had
-//! something is followed by the other one, until one has nothing.
+//! something is followed by the other one, until one has nothing; and a process by all that run beside it.
 
 use std::io::PipeReader;
 
-use super::frames::OUTPUT_FRAME_BYTES_MAX;
+use super::frames::{Line, OUTPUT_FRAME_BYTES_MAX, Report};
 use super::system::{Piece, read_some};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
 /// What both streams had.
 pub(super) struct Said {
     /// stdout's first: what it masks is known then, and a reason on stderr stands last.
-    pub(super) pieces: Vec<(Stream, Vec<u8>)>,
+    pieces: Vec<(Stream, Vec<u8>)>,
     /// One of them paused. Else nothing of it may be shown before more is read.
-    pub(super) is_whole: bool,
+    is_whole: bool,
+}
+
+/// What has to be read before that is shown which a process has said.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Held {
+    Nothing,
+    ForItself,
+    /// They have been read when it has its next turn.
+    ForOthers,
+}
+
+impl Held {
+    /// What the agent is told in a process's turn.
+    pub(super) fn turn(&mut self, line: Line, said: Said, is_alone: bool) -> Vec<Report> {
+        let mut reports = Vec::from_iter((*self == Self::ForOthers).then_some(Report::Flush(line)));
+        let is_due = *self == Self::ForItself || !said.pieces.is_empty();
+        reports
+            .extend(said.pieces.into_iter().map(|(stream, it)| Report::Output(line, stream, it)));
+        *self = match is_due {
+            true if !said.is_whole => Self::ForItself,
+            true if !is_alone => Self::ForOthers,
+            _ => Self::Nothing,
+        };
+        reports.extend((is_due && *self == Self::Nothing).then_some(Report::Flush(line)));
+        reports
+    }
 }
 
 /// Pipes that have ended go.
@@ -52,6 +78,29 @@ mod tests {
         check(&["a", ""], "a");
         check(&["a", "b", "c", "value", "mask"], "a c mask b value …");
         check(&["", "a", "b", "c", "value"], "b value a c …");
+    }
+
+    #[test]
+    fn nothing_is_shown_before_all_are_read_who_may_have_masked_it() {
+        let mut held = Held::Nothing;
+        for (text, is_whole, is_alone, want) in [
+            ("a", true, true, "a!"),
+            ("", true, true, ""),
+            ("b", false, true, "b"),
+            ("", true, true, "!"),
+            ("c", true, false, "c"),
+            ("d", false, false, "!d"),
+            ("", true, false, ""),
+            ("", true, false, "!"),
+        ] {
+            let pieces = Vec::from_iter(text.bytes().map(|it| (Stream::Out, vec![it])));
+            let told =
+                held.turn(1, Said { pieces, is_whole }, is_alone).into_iter().map(|it| match it {
+                    Report::Output(_, _, bytes) => char::from(bytes[0]),
+                    _ => '!',
+                });
+            assert_eq!(String::from_iter(told), want, "then {held:?}");
+        }
     }
 
     /// `reads`: what stdout and stderr have in turns.

@@ -237,3 +237,15 @@ fn a_step_runs_by_what_its_if_said_before_the_next_one() {
     ));
     said.ended(0).said("a | it runs");
 }
+
+#[test]
+fn what_one_step_masks_and_hands_on_at_once_the_other_does_not_show() {
+    let said = run("
+      - run: mkfifo ../pipe
+      - background: true
+        run: while read value; do echo has $value; done < ../pipe
+      - run: for i in $(seq 100 400); do echo ::add-mask::hush$i; echo hush$i >&3; done 3> ../pipe
+");
+    let said = said.ended(0);
+    assert_eq!(said.out.matches("| has ***").count(), 301, "{said}");
+}
