@@ -202,9 +202,6 @@ pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
     whose(error.context(what))
 }
 
-/// Marks a repository that came as an artifact, and so is nobody's checkout.
-const FETCHED: &str = ".git/steading-fetched";
-
 /// Returns how many other files are there. Only what a person has named goes into a checkout at or below `dest`.
 pub(crate) async fn write_out(
     blobs: &Blobs,
@@ -230,32 +227,23 @@ pub(crate) async fn write_out(
         }
     };
     let write = move || {
-        let (mut own, mut in_the_way) = (0, dest.is_file().then(|| dest.clone()));
-        let mut folders = vec![dest.clone()];
+        let checkout = |path: PathBuf| {
+            (!is_named && path.join(".git").exists()).then_some(InTheWay::Checkout(path))
+        };
+        let file = dest.is_file().then(|| InTheWay::Other(dest.clone()));
+        let (mut own, mut in_the_way) = (0, file.or_else(|| checkout(dest.clone())));
         tree::load(&store, &root)?.visit(&mut |path, entry| {
             let path = dest.join(path);
-            if matches!(entry, Entry::Folder(_)) {
-                return folders.push(path);
-            }
-            own += 1;
-            if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-                in_the_way.get_or_insert(path);
-            }
+            let found = if matches!(entry, Entry::Folder(_)) {
+                checkout(path)
+            } else {
+                own += 1;
+                path.symlink_metadata().is_ok_and(|it| it.is_dir()).then_some(InTheWay::Other(path))
+            };
+            in_the_way = in_the_way.take().or(found);
         });
-        in_the_way.map_or(Ok(()), |path| Err(InTheWay::Other(path)))?;
-        // Each by its own mark: one above it may have come with an artifact, too.
-        folders.retain(|it| !is_named && !it.join(FETCHED).exists());
-        if let Some(checkout) = folders.iter().find(|it| it.join(".git").exists()) {
-            return Err(InTheWay::Checkout(checkout.clone()).into());
-        }
+        in_the_way.map_or(Ok(()), Err)?;
         tree::materialize(&store, &root, &dest, &Materialize::WRITABLE)?;
-        // Where there is one now, it is the artifact's. It may be a link that leads anywhere.
-        for folder in folders
-            .iter()
-            .filter(|it| it.join(".git").symlink_metadata().is_ok_and(|it| it.is_dir()))
-        {
-            let _ = std::fs::File::create_new(folder.join(FETCHED));
-        }
         Ok(files_in(&dest)?.saturating_sub(own))
     };
     blocking(write).await?
@@ -285,12 +273,7 @@ fn files_in(dir: &Path) -> std::io::Result<u64> {
     let mut all = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let path = entry.path();
-        all += if entry.file_type()?.is_dir() {
-            files_in(&path)?
-        } else {
-            u64::from(!path.ends_with(FETCHED))
-        };
+        all += if entry.file_type()?.is_dir() { files_in(&entry.path())? } else { 1 };
     }
     Ok(all)
 }

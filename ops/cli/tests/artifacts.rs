@@ -48,19 +48,6 @@ fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named(
 }
 
 #[test]
-fn an_artifact_that_is_a_repository_can_be_fetched_again() {
-    let place = repository();
-    let upload = "{uses: actions/upload-artifact@v7, with: {name: site, path: site, include-hidden-files: true}}";
-    place.write("p.yml", format!("on: push\njobs:\n  a: {{runs-on: host, steps: [run: git init site && touch site/f, {upload}]}}"));
-    place.run(&["run", "p.yml", "--artifacts", "out"]).ended(0);
-    let said = place.run(&["artifacts", "get", "--dir", "out"]).ended(0);
-    assert!(
-        place.path().join("out/site/.git/HEAD").exists() && !said.out.contains("from before"),
-        "{said}"
-    );
-}
-
-#[test]
 fn an_artifact_alone_has_no_folder_of_its_own_since_release_5() {
     for ((names, release, with), found) in DOWNLOADS.iter().zip(FOUND) {
         let uploads = names.split(' ').map(|name| {
