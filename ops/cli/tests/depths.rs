@@ -164,4 +164,7 @@ fn large_files_that_came_along_need_not_be_at_the_forge() {
     for (mark, code) in [("MARK=*", 0), ("MARK=-", 1)] {
         place.run(&["run", "ci.yml", "--verbose", "--env", mark]).ended(code).said("git lfs pull");
     }
+    place.write("git-lfs", program.replace("exit 2", "exec sleep 600"));
+    place.write("ci.yml", pipeline(&steps.replace("true}", "true}, timeout-minutes: 0.03")));
+    place.run(&["run", "ci.yml", "--env", "MARK=*"]).ended(1);
 }

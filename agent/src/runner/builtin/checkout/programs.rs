@@ -351,7 +351,10 @@ impl Git<'_, '_> {
             self.run(&["lfs", "install", "--local"]).await?;
             if fetched || !self.has_large_files().await {
                 self.try_again(&["lfs", "pull", "origin"]).await?;
-            } else if self.run(&["lfs", "pull", "origin"]).await.is_err() {
+            } else if let Err(end) = self.run(&["lfs", "pull", "origin"]).await {
+                if !refused(&end) {
+                    return Err(end);
+                }
                 self.output.line("all large files came along, so it goes on without the forge's");
             }
         }
