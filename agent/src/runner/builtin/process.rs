@@ -44,6 +44,14 @@ impl OutputSink for Heard<'_> {
             );
         }
     }
+
+    fn flush(&mut self) {
+        self.shown.iter_mut().for_each(|it| it.flush());
+    }
+
+    fn show_open_lines(&mut self) {
+        self.shown.iter_mut().for_each(|it| it.show_open_lines());
+    }
 }
 
 impl Work<'_, '_, '_> {
