@@ -192,7 +192,7 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
 enum InTheWay {
     #[error("`{}` is in its way\n  hint: move that away, or name another folder", clean(&.0.to_string_lossy()))]
     Other(PathBuf),
-    #[error("it would go into the checkout `{}`\n  hint: say another folder, or give `stead artifacts get` its name", clean(&.0.to_string_lossy()))]
+    #[error("it would go into the checkout `{}`\n  hint: say another folder, remove that one if an earlier fetch made it, or give `stead artifacts get` its name", clean(&.0.to_string_lossy()))]
     Checkout(PathBuf),
 }
 
