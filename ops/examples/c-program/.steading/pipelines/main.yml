@@ -5,7 +5,7 @@ jobs:
   compile:
     runs-on: ubuntu-latest
     env:
-      CFLAGS: -std=c11 -O2 -Wall -Wextra -Werror
+      CFLAGS: -std=c23 -O2 -Wall -Wextra -Werror
     steps:
       - uses: actions/checkout@v4
       - name: Compile text.c

@@ -5,7 +5,7 @@ runs:
   steps:
     - uses: actions/setup-node@v4
       with:
-        node-version: '20'
+        node-version: '26'
     - uses: pnpm/action-setup@v4
       with:
         version: '10.21.0'
