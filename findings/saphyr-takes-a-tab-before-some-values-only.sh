@@ -2,7 +2,7 @@
 # In YAML 1.2 a tab may separate a key's colon from its value (production 66), and GitHub runs workflows
 # that have one. One would expect a parser of YAML 1.2 to take it, or else to refuse it everywhere.
 # saphyr-parser looks at what follows: before a quote, a bracket, a slash or a dollar sign it takes the tab, before a
-# letter or a digit it does not. So one line of such a file is refused and its neighbour is not.
+# letter or a digit it does not. So one line of such a file is refused and its neighbour is not. Mended in 0.4.1.
 set -euo pipefail
 
 folder=$(mktemp -d)

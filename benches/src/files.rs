@@ -94,9 +94,9 @@ pub(crate) fn artifact(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let large = dir.join("large");
     let mut bytes = vec![0_u8; LARGE_BYTES];
     let mut state = 1_u64;
-    for word in bytes.chunks_exact_mut(8) {
+    for word in bytes.as_chunks_mut().0 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        word.copy_from_slice(&state.to_le_bytes());
+        *word = state.to_le_bytes();
     }
     fs::write(&large, &bytes)?;
     let mut hashed = Vec::new();

@@ -294,7 +294,7 @@ impl Logs {
 
     fn forget_bytes(&self, gone: u64) {
         let less = |bytes: u64| Some(bytes.saturating_sub(gone));
-        let _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let _ = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
     /// The runs that have logs here.

@@ -45,5 +45,7 @@ pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally
 pub use pieces::read_whole;
 pub use remote::outage::Outages;
 pub use remote::{Fault, Holder, MESSAGE_BYTES_MAX, Peers, RemoteBlobs};
-pub use store::{BlobWriter, Named, Pin, Store, StoreError, StoreOptions, closed_folder};
+pub use store::{
+    BlobWriter, Named, Pin, Store, StoreError, StoreOptions, closed_folder, hash_reader,
+};
 pub use witness::change_mark;

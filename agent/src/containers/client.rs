@@ -26,7 +26,6 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
-use super::login::with_logins;
 use super::socket::short;
 
 /// Most that is heard and not yet used, bytes, of what is used as it comes; and of an answer that is
@@ -58,7 +57,7 @@ impl Heard {
     /// One piece, with what came around it.
     pub(super) fn used(&self, bytes: usize) {
         let more = |left: usize| Some((left + bytes + AROUND_BYTES).min(HEARD_BYTES_MAX));
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 }
 
@@ -70,7 +69,19 @@ pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
     let (address, timeout_s) = (Some("http://engine"), ANSWER_MAX.as_secs());
     let client =
         Docker::connect_with_custom_transport(ask, address, timeout_s, API_DEFAULT_VERSION)?;
-    Ok(with_logins(client))
+    Ok(unversioned(client))
+}
+
+/// Lets each engine answer in its own dialect. bollard puts its newest version before each path, which older engines refuse; one
+/// that was agreed on would be wrong when another engine listens there.
+pub(super) fn unversioned(engine: Docker) -> Docker {
+    let version = format!("/v{API_DEFAULT_VERSION}/");
+    engine.with_request_modifier(move |mut request| {
+        if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
+            *request.uri_mut() = uri;
+        }
+        request
+    })
 }
 
 async fn ask(
@@ -163,7 +174,7 @@ impl AsyncRead for Bounded {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         let new = buffer.filled().len() - before;
         let take = |left: usize| left.checked_sub(new);
-        match self.left.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
+        match self.left.0.try_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             Ok(_) => read,
             Err(_) => Poll::Ready(Err(io::Error::other(TooMuch))),
         }

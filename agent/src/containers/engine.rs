@@ -18,6 +18,9 @@ use super::wanted::Login;
 use super::login;
 use crate::uses::{NotHad, Pins};
 
+/// How an image is looked at: bollard wants the type of the options that there are none of.
+const PLAINLY: Option<bollard::query_parameters::InspectImageOptions> = None;
+
 /// Tells whose a container or a network is: the agent's data folder.
 pub(super) const LABEL: &str = "steading.agent";
 
@@ -153,7 +156,7 @@ pub(super) async fn pull(
         Ok(brought) => Ok(about(pinned, brought)),
         Err(error) if error.class == FailureClass::AgentLost => Err(error),
         // No registry has it: each job makes its own, and that is the one which it wants.
-        Err(error) => match engine.engine.inspect_image(&image).await {
+        Err(error) => match engine.engine.inspect_image(&image, PLAINLY).await {
             Ok(made) => {
                 tracing::warn!(image, "is not the one that the run's first job had: {error}");
                 Ok(about(image, made))
@@ -187,7 +190,7 @@ async fn refresh(
     login: Option<&Login>,
 ) {
     let (name, _) = tagged(image);
-    let Ok(known) = engine.inspect_image(image).await else { return };
+    let Ok(known) = engine.inspect_image(image, PLAINLY).await else { return };
     if digest_of(&known, name).is_none() {
         return;
     }
@@ -199,7 +202,7 @@ async fn refresh(
             said(&error)
         ));
     }
-    let new = engine.inspect_image(image).await.ok().and_then(|new| new.id);
+    let new = engine.inspect_image(image, PLAINLY).await.ok().and_then(|new| new.id);
     if let Some(old) = known.id.filter(|old| new.as_ref() != Some(old)) {
         images.want(&old, true);
         images.want(image, true);
@@ -240,7 +243,7 @@ async fn bring(
     login: Option<&Login>,
 ) -> Result<ImageInspect, NotHad> {
     for tried in 1.. {
-        match engine.inspect_image(image).await {
+        match engine.inspect_image(image, PLAINLY).await {
             Ok(about) => {
                 images.want(image, tried > 1);
                 return Ok(about);

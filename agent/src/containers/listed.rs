@@ -1,5 +1,5 @@
-//! Which containers and networks an engine has. bollard 0.21 reads no list with a container that has just ended:
-//! Podman calls that `stopped` there, a word that Docker does not have.
+//! Which containers and networks an engine has. bollard reads no list in which a container has a state that it does not know,
+//! and Podman has more words for that than Docker.
 
 use std::collections::HashMap;
 use std::path::Path;

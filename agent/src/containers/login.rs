@@ -1,8 +1,6 @@
 //! As whom a registry is asked for an image.
 
-use bollard::Docker;
 use docker_credential::{DockerCredential, get_credential};
-use hyper::header::HeaderValue;
 use steading_base::blocking;
 
 /// What `docker login` calls the registry of images that name none.
@@ -16,19 +14,6 @@ pub(crate) async fn known(image: &str) -> Option<(String, String)> {
         Ok(Ok(DockerCredential::UsernamePassword(name, password))) => Some((name, password)),
         _ => None,
     }
-}
-
-/// bollard 0.21 writes logins in an alphabet that engines do not read: they pass over them, or refuse.
-pub(super) fn with_logins(engine: Docker) -> Docker {
-    engine.with_request_modifier(|mut request| {
-        if let Some(login) = request.headers_mut().get_mut("X-Registry-Auth")
-            && let Ok(text) = login.to_str()
-            && let Ok(good) = HeaderValue::from_str(&text.replace('+', "-").replace('/', "_"))
-        {
-            *login = good;
-        }
-        request
-    })
 }
 
 /// The registry of an image, as `docker login` calls it.

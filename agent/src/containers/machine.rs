@@ -7,7 +7,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use steading_model::FailureClass;
 use tokio::sync::watch;
 
-use super::login::with_logins;
+use super::client::unversioned;
 use super::text;
 use crate::uses::NotHad;
 
@@ -71,8 +71,9 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
         let Ok(engine) = Docker::connect_with_unix(&path, ANSWER_S_MAX, API_DEFAULT_VERSION) else {
             continue;
         };
+        let engine = unversioned(engine);
         match tokio::time::timeout(alive_max, engine.ping()).await {
-            Ok(Ok(_)) => return Ok((with_logins(engine), socket)),
+            Ok(Ok(_)) => return Ok((engine, socket)),
             Ok(Err(error)) => tracing::debug!(%error, path, "no engine"),
             Err(_) => {
                 hangs = Some(format!(

@@ -3,7 +3,6 @@
 //! speaks to it; at the job's end all is killed and thrown away. So nothing has to be refused to it.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
@@ -236,11 +235,11 @@ impl Engine {
             match tokio::time::timeout(BEGIN_MAX, self.answers()).await {
                 Ok(engine) => {
                     self.settle(Ok(engine.clone()));
-                    return keep_checked(&engine, &self.spec.folder.join(SOCKET)).await;
+                    keep_checked(&engine, &self.spec.folder.join(SOCKET)).await
                 }
                 Err(_) => self.settle(Err(failed(&format!("no answer in {BEGIN_MAX:?}")))),
             }
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         tokio::select! {
             _ = supervisor.run(command, &mut said, &never) => (),

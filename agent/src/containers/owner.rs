@@ -142,7 +142,7 @@ mod tests {
         fs::create_dir(folder.path().join("made")).unwrap();
         fs::write(folder.path().join("made/file"), "").unwrap();
         lchown(folder.path(), Some(4_242), Some(4_243)).unwrap();
-        main(&[folder.path().into()]);
+        assert_eq!(main(&[folder.path().into()]), ExitCode::SUCCESS);
         let about = fs::metadata(folder.path().join("made/file")).unwrap();
         assert_eq!((about.uid(), about.gid()), (4_242, 4_243));
     }

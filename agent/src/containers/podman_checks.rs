@@ -2,7 +2,6 @@
 //! that, or whoever waits until one is healthy would wait for ever.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 /// Asks the engine to check its containers, each when that is due.
-pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> Infallible {
+pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> ! {
     let mut due = HashMap::new();
     let checked = json!({ "health": ["starting", "healthy", "unhealthy"], "status": ["running"] });
     loop {

@@ -31,7 +31,7 @@ pub(super) struct Room(Arc<AtomicU64>);
 impl Room {
     fn take(&self, bytes: u64) -> io::Result<()> {
         let add = |taken: u64| taken.checked_add(bytes).filter(|taken| *taken <= BYTES_MAX);
-        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let taken = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         taken.map(|_| ()).map_err(|_| too_large())
     }
 }

@@ -11,6 +11,7 @@ use sha2::{Digest as _, Sha256};
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::Patterns;
 use steading_cas::{Dir, Kind};
+use steading_model::DigestFunction;
 
 use crate::globs::{literal, pattern_of};
 
@@ -180,9 +181,7 @@ impl Search<'_> {
         if self.files >= FILES_MAX {
             return Err(io::Error::other(format!("more than {FILES_MAX} files match")));
         }
-        let mut hash = Sha256::new();
-        io::copy(&mut file, &mut hash)?;
-        self.total.update(hash.finalize());
+        self.total.update(steading_cas::hash_reader(DigestFunction::Sha256, &mut file)?.hash);
         self.files += 1;
         Ok(())
     }

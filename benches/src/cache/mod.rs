@@ -22,9 +22,9 @@ fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
     let mut state = std::time::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
     let mut content = vec![0; bytes];
     for file in 0..files {
-        for word in content.chunks_exact_mut(8) {
+        for word in content.as_chunks_mut().0 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            word.copy_from_slice(&(state ^ (state >> 32)).to_le_bytes());
+            *word = (state ^ (state >> 32)).to_le_bytes();
         }
         let folder = dir.join(format!("{}", file / FILES_PER_FOLDER));
         std::fs::create_dir_all(&folder)?;

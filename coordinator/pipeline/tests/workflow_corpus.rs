@@ -60,7 +60,8 @@ fn check(name: &str, text: &str) -> Outcome {
     let [options, workflow, files @ .., expected] = parts.as_slice() else {
         return Outcome::Fail("want options, a workflow and a result".to_owned());
     };
-    let called = files.chunks_exact(2).map(|file| (file[0].trim().to_owned(), file[1].to_owned()));
+    let called =
+        files.as_chunks::<2>().0.iter().map(|file| (file[0].trim().to_owned(), file[1].to_owned()));
     let called: Called = called.collect();
     let expected: Json = serde_json::from_str(expected).expect("the result is JSON");
     let refused = !expected["errors"].is_null();

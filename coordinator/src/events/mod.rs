@@ -182,8 +182,7 @@ impl Events {
 
 /// The number of the event that started the run, and whether the run is its import.
 pub(crate) fn event_of(run: &NewRun) -> Option<(u64, bool)> {
-    let id =
-        Some(run.request.id.as_str()).filter(|_| run.request.principal == Principal::event())?;
+    let id = (run.request.principal == Principal::event()).then_some(run.request.id.as_str())?;
     let (number, what) = id.strip_prefix("event-")?.split_once('-')?;
     Some((number.parse().ok()?, what == import::KEY))
 }

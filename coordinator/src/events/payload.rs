@@ -243,7 +243,7 @@ fn release(event: NewEvent, payload: &Value) -> Option<News> {
 }
 
 fn merge_group(event: NewEvent, payload: &Value) -> Option<News> {
-    let it = Some(&payload["merge_group"]).filter(|_| event.activity == "checks_requested")?;
+    let it = (event.activity == "checks_requested").then(|| &payload["merge_group"])?;
     let git_ref = Some(text(it, "/head_ref")).filter(|it| is_ref(it))?.to_owned();
     let commit = Some(text(it, "/head_sha")).filter(|it| is_commit(it))?.to_owned();
     Some(News::Event(Box::new(NewEvent {

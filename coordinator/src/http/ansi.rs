@@ -1,6 +1,6 @@
 //! A line of a log as a terminal would have left it: with its colours, without all other controls.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use vte::{Params, Parser, Perform};
 
 /// The classes of the eight colours; black and white are the page's own.
@@ -20,7 +20,7 @@ struct Line {
     returned: bool,
 }
 
-pub(super) fn render(text: &str) -> Markup {
+pub(super) fn render(text: &str) -> Html {
     let mut line = Line::default();
     Parser::new().advance(&mut line, text.as_bytes());
     html! {
@@ -74,7 +74,7 @@ mod tests {
             ("10%\r100%\r", "100%"),
             ("\x1b]8;;https://example.com\x07link\x1b]8;;\x07\x1b[2K\x1b[38;5;31m!", "link!"),
         ] {
-            assert_eq!(super::render(line).0, want);
+            assert_eq!(super::render(line).into_string(), want);
         }
     }
 }

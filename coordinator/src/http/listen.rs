@@ -59,7 +59,10 @@ impl HttpCertificate {
             all.with_context(|| format!("cannot read certificates from `{}`", chain.display()))?;
         let own = PrivateKeyDer::from_pem_file(&key)
             .with_context(|| format!("cannot read a key from `{}`", key.display()))?;
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(all, own);
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config =
+            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let config = config.with_no_client_auth().with_single_cert(all, own);
         let config = config
             .with_context(|| format!("`{}` has no certificate for that key", chain.display()))?;
         Ok(Self { files: [chain, key], config: Arc::new(config), read_at: Instant::now() })

@@ -1,6 +1,6 @@
 //! Summaries of steps: Markdown by strangers. Of its HTML a few tags stay, written anew and without attributes.
 
-use maud::{Markup, PreEscaped};
+use maud::Html;
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 use steading_model::limits::head;
 
@@ -47,7 +47,7 @@ pub(super) fn is_web(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("http://")
 }
 
-pub(super) fn render(text: &str) -> Markup {
+pub(super) fn render(text: &str) -> Html {
     let (mut open, is_cut, text) = (Vec::new(), text.len() > BYTES_MAX, head(text, BYTES_MAX));
     // Short rows are filled up: a few bytes can stand for many cells.
     let columns = text.split(['\n', '\r']).map(|line| line.matches('|').count()).max().unwrap_or(0);
@@ -82,7 +82,7 @@ pub(super) fn render(text: &str) -> Markup {
     html.extend(
         is_cut.then_some("<p>There is more: <code>stead summary</code> has all of it.</p>"),
     );
-    PreEscaped(html)
+    Html::from_already_escaped(html)
 }
 
 /// The page has the first two levels.
@@ -137,7 +137,7 @@ mod tests {
                 "<p><a href=\"https://example.com/a.png\">b</a> <a href=\"#summary\">c</a></p>",
             ),
         ] {
-            assert_eq!(super::render(text).0.trim_end(), want);
+            assert_eq!(super::render(text).into_string().trim_end(), want);
         }
     }
 
@@ -146,8 +146,10 @@ mod tests {
         let table =
             format!("{}|\n{}|\n{}\n", "|a".repeat(300), "|-".repeat(300), "x\n".repeat(300));
         for table in [table.replace('\n', "\r"), table] {
-            assert!(super::render(&table.repeat(500)).0.len() < 2 * super::BYTES_MAX);
+            assert!(super::render(&table.repeat(500)).into_string().len() < 2 * super::BYTES_MAX);
         }
-        assert!(super::render("<td>a < b and c > d</td>").0.contains("a &lt; b and c > d"));
+        assert!(
+            super::render("<td>a < b and c > d</td>").into_string().contains("a &lt; b and c > d")
+        );
     }
 }

@@ -96,8 +96,8 @@ async fn a_replica_is_replaced_by_another_under_load() {
         a.voters("the replacement", &[1, 2, 4]).await
     };
     let load = async {
-        for number in 0.. {
-            runs.push(a.submit(&format!("load-{number}")).await);
+        loop {
+            runs.push(a.submit(&format!("load-{}", runs.len())).await);
         }
     };
     tokio::select! {

@@ -421,7 +421,7 @@ impl Plan {
             27 => Fault::LowDisk {
                 replica,
                 all: dice.chance(1, 3),
-                lasts: Some(lasts).filter(|_| dice.chance(3, 4)),
+                lasts: dice.chance(3, 4).then_some(lasts),
             },
             _ => Fault::Preempt { agent, down: lasts },
         }

@@ -139,7 +139,7 @@ impl Origin {
             }
             let key = steading_base::random_bytes();
             let key = key.map_err(|_| OriginError::Busy("the kernel gives no random bytes"))?;
-            next = Some(List { key, marks: Vec::new() }).filter(|_| purpose == Purpose::Collect);
+            next = (purpose == Purpose::Collect).then(|| List { key, marks: Vec::new() });
         }
         let (origin, pardons) = (self.clone(), sweep::Pardons::default());
         Ok(Pass {

@@ -149,8 +149,8 @@ fn note(entry: &mut [u8], stat: &FileStat) {
     ];
     let after = [stat.st_uid, stat.st_gid, stat.st_size as u32];
     let mut put = |at: usize, numbers: &[u32]| {
-        for (number, place) in numbers.iter().zip(entry[at..].chunks_exact_mut(4)) {
-            place.copy_from_slice(&number.to_be_bytes());
+        for (number, place) in numbers.iter().zip(entry[at..].as_chunks_mut().0) {
+            *place = number.to_be_bytes();
         }
     };
     put(0, &before);

@@ -246,7 +246,7 @@ impl UseClock {
     pub(super) fn tick(&self) -> u64 {
         let wall = since_epoch().as_micros() as u64;
         let next = |last: u64| Some(wall.max(last + 1));
-        match self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) {
+        match self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, next) {
             Ok(last) | Err(last) => wall.max(last + 1),
         }
     }

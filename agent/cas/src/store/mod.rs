@@ -39,7 +39,8 @@ use steading_model::{Digest, DigestFunction, Space};
 pub use folders::closed_folder;
 use index::{Index, Key, UseClock};
 pub(crate) use read::Linked;
-pub(crate) use write::{FIXED_TIME_S, hash_reader, is_full};
+pub use write::hash_reader;
+pub(crate) use write::{FIXED_TIME_S, is_full};
 pub use writer::BlobWriter;
 
 /// How much an eviction leaves, in hundredths of the bound: it makes room for more

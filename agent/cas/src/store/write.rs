@@ -465,7 +465,11 @@ fn copy_hashed(
 }
 
 /// The digest of what is left to be read.
-pub(crate) fn hash_reader(function: DigestFunction, file: &mut File) -> io::Result<Digest> {
+///
+/// # Errors
+///
+/// The file cannot be read.
+pub fn hash_reader(function: DigestFunction, file: &mut File) -> io::Result<Digest> {
     let mut hasher = Hasher::new(function);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {

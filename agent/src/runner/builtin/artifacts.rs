@@ -89,12 +89,12 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
 /// Of a file that is uploaded as it is: attestations name it so.
 fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
     let Entry::File(file) = entry else { anyhow::bail!("it is no file") };
-    let mut hash = Sha256::new();
-    if file.digest.size > 0 {
-        let blob = store.open_blob(DigestFunction::Blake3, &file.digest)?;
-        std::io::copy(&mut blob.ok_or_else(|| anyhow::anyhow!("its file is gone"))?, &mut hash)?;
+    if file.digest.size == 0 {
+        return Ok(hex::encode(Sha256::digest([])));
     }
-    Ok(hex::encode(hash.finalize()))
+    let blob = store.open_blob(DigestFunction::Blake3, &file.digest)?;
+    let mut blob = blob.ok_or_else(|| anyhow::anyhow!("its file is gone"))?;
+    Ok(hex::encode(steading_cas::hash_reader(DigestFunction::Sha256, &mut blob)?.hash))
 }
 
 /// Whether `uses` names one of these tags, or one that goes on from it: `v4.1` for `v4`.

@@ -50,7 +50,7 @@ pub(super) fn read(
         match (reader.read_event()?, &mut open) {
             (Event::Eof, _) => return Ok(()),
             (Event::Start(tag), None) => open = suites.begin(&tag),
-            (Event::End(tag), None) if tag.name().as_ref() == b"testsuite" => suites.end(),
+            (Event::End(tag), None) if tag.name().as_ref() == "testsuite" => suites.end(),
             (Event::Start(tag), Some(case)) => case.begin(&tag),
             (Event::End(_), Some(case)) => {
                 case.end();
@@ -64,7 +64,7 @@ pub(super) fn read(
             (Event::Text(text), Some(case)) => case.hear(&text),
             (Event::CData(text), Some(case)) => case.hear(&text),
             (Event::GeneralRef(name), Some(case)) => {
-                case.hear(unescaped(&format!("&{};", String::from_utf8_lossy(&name))).as_bytes());
+                case.hear(&unescaped(&format!("&{};", &*name)));
             }
             _ => (),
         }
@@ -87,8 +87,8 @@ impl Suites {
     /// Of an element outside tests. The test, where it is one.
     fn begin(&mut self, tag: &BytesStart<'_>) -> Option<Case> {
         match tag.name().as_ref() {
-            b"testsuites" => self.is_of_vitest = attribute(tag, "name") == "vitest tests",
-            b"testsuite" => {
+            "testsuites" => self.is_of_vitest = attribute(tag, "name") == "vitest tests",
+            "testsuite" => {
                 // Each of its tests gets them.
                 let [name, file] = ["name", "file"].map(|name| {
                     Some(attribute(tag, name))
@@ -98,8 +98,8 @@ impl Suites {
                 self.names.push(undated(&name.unwrap_or_default()).to_owned());
                 (self.has_tests, self.is_of_gotestsum) = (false, false);
             }
-            b"property" => self.is_of_gotestsum |= attribute(tag, "name") == "go.version",
-            b"testcase" => {
+            "property" => self.is_of_gotestsum |= attribute(tag, "name") == "go.version",
+            "testcase" => {
                 let (test, depth) = (self.test(tag), 1);
                 // As googletest and CTest say it.
                 let status = attribute(tag, "status");
@@ -118,7 +118,7 @@ impl Suites {
                 });
             }
             // Of a whole file that has died, as under `prove`.
-            b"error" | b"failure" if !self.names.is_empty() => {
+            "error" | "failure" if !self.names.is_empty() => {
                 let mut case = Case { test: self.test(tag), ..Case::default() };
                 case.begin(tag);
                 return case.test.failed.then_some(case);
@@ -192,21 +192,21 @@ impl Case {
         let kind = attribute(tag, "type");
         match tag.name().as_ref() {
             // Of doctest, which lets the test pass.
-            b"failure" if kind == "WARN" || kind.starts_with("WARN_") => return,
+            "failure" if kind == "WARN" || kind.starts_with("WARN_") => return,
             // To pytest a test that is skipped can still fail in its teardown; node's `todo` may fail.
-            b"error" => (self.test.failed, self.is_skipped) = (true, false),
-            b"failure" => self.test.failed = true,
-            b"flakyFailure" | b"flakyError" => self.test.rerun = true,
+            "error" => (self.test.failed, self.is_skipped) = (true, false),
+            "failure" => self.test.failed = true,
+            "flakyFailure" | "flakyError" => self.test.rerun = true,
             // Its `status` has said so before.
-            b"skipped" if self.is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
+            "skipped" if self.is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
                 (self.test.failed, self.is_skipped) = (true, false);
                 return;
             }
-            b"skipped" => {
+            "skipped" => {
                 self.may_go_on = matches!(&*kind, "pytest.skip" | "pytest.xfail");
                 return self.is_skipped = !self.test.failed;
             }
-            b"system-out" | b"system-err" if self.test.failed && self.depth == 2 => {
+            "system-out" | "system-err" if self.test.failed && self.depth == 2 => {
                 self.output.push('\n');
                 return self.heard = Some((Heard::Output, self.depth));
             }
@@ -222,13 +222,13 @@ impl Case {
         }
     }
 
-    fn hear(&mut self, text: &[u8]) {
+    fn hear(&mut self, text: &str) {
         let into = match (self.heard, self.failures.last_mut()) {
             (Some((Heard::Failure, _)), Some(failure)) => &mut failure.text,
             (Some((Heard::Output, _)), _) => &mut self.output,
             _ => return,
         };
-        into.push_str(&String::from_utf8_lossy(text));
+        into.push_str(text);
     }
 
     fn end(&mut self) {
@@ -268,9 +268,7 @@ impl Case {
 /// Node escapes `"` twice, and so a secret would not be known.
 fn attribute(tag: &BytesStart<'_>, name: &str) -> String {
     let found = tag.try_get_attribute(name).ok().flatten();
-    found
-        .map(|it| unescaped(&String::from_utf8_lossy(&it.value)).replace("&quot;", "\""))
-        .unwrap_or_default()
+    found.map(|it| unescaped(&it.value).replace("&quot;", "\"")).unwrap_or_default()
 }
 
 fn unescaped(text: &str) -> String {

@@ -1,9 +1,12 @@
 //! YAML into a tree with positions. Bounded in size, depth and what aliases unfold to.
 
+mod source;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Span, Tag};
+use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 
+use self::source::Source;
 use crate::expression::{Value, fold_case};
 use crate::job::Text;
 
@@ -21,8 +24,7 @@ const TEXT_BYTES_MAX: usize = 10 << 20;
 const INDENTATION: &str = "invalid indentation";
 
 /// What it says where it wants a space.
-const SPACES: [&str; 2] =
-    ["comments must be separated", "must be followed by a valid YAML whitespace"];
+const SPACE: &str = "comments must be separated";
 
 /// Most of them in a file, and how far they are moved to the right.
 const MOVED_MAX: usize = 100;
@@ -171,11 +173,8 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                 };
                 line.insert_str(0, &" ".repeat(MOVED_BY as usize));
             }
-            // Nor do they mind a tab after a colon, or a comment right behind a quote or a bracket.
-            Err(error)
-                if SPACES.iter().any(|it| error.message.contains(it))
-                    && moved.len() + spaced < MOVED_MAX =>
-            {
+            // Nor do they mind a comment right behind a quote or a bracket.
+            Err(error) if error.message.contains(SPACE) && moved.len() + spaced < MOVED_MAX => {
                 spaced += 1;
                 let lines = lines.get_or_insert_with(|| in_lines(text));
                 let line = lines.get_mut(error.place.line as usize - 1);
@@ -207,12 +206,10 @@ fn in_lines(text: &str) -> Vec<String> {
     text.split_inclusive('\n').map(str::to_owned).collect()
 }
 
-/// Before the comment at this column, or in place of the tab before it. None: there is neither.
+/// Before the comment at this column. None: there is none.
 fn put_space(line: &mut String, column: u32) -> Option<()> {
     let (at, found) = line.char_indices().nth((column as usize).checked_sub(1)?)?;
-    let from = if found == '#' { at } else { line[..at].strip_suffix('\t')?.len() };
-    line.replace_range(from..at, " ");
-    Some(())
+    (found == '#').then(|| line.insert(at, ' '))
 }
 
 /// Where something is that was found behind spaces of this module's.
@@ -227,7 +224,8 @@ const NOT_YAML: &str = "this is not YAML";
 const IN_TEXT: &str = "mapping values are not allowed";
 
 fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
-    let mut builder = Builder::default();
+    let (mut builder, source) = (Builder::default(), Source::new(text));
+    let text = &*source.text;
     // The scanner ends the last line of a block even where the file does not.
     let open_end = if text.ends_with('\n') { usize::MAX } else { text.chars().count() };
     for event in Parser::new_from_str(text) {
@@ -241,13 +239,18 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
                 }
             }),
         })?;
-        if let Event::Scalar(text, ScalarStyle::Literal | ScalarStyle::Folded, ..) = &mut event
-            && span.end.index() >= open_end
-            && text.ends_with('\n')
-        {
-            text.to_mut().pop();
+        let mut place = place(&span.start);
+        if let Event::Scalar(text, style, ..) = &mut event {
+            source.restore(text);
+            let is_block = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
+            if is_block && !text.trim().is_empty() {
+                place = source.below(place).unwrap_or(place);
+            }
+            if is_block && span.end.index() >= open_end && text.ends_with('\n') {
+                text.to_mut().pop();
+            }
         }
-        builder.event(event, span)?;
+        builder.event(event, place)?;
     }
     Ok(builder.root)
 }
@@ -283,8 +286,7 @@ enum Contents {
 }
 
 impl Builder {
-    fn event(&mut self, event: Event<'_>, span: Span) -> Result<(), YamlError> {
-        let place = place(&span.start);
+    fn event(&mut self, event: Event<'_>, place: Place) -> Result<(), YamlError> {
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
             Event::DocumentStart(_) => {

@@ -1,6 +1,6 @@
 //! A project's environments: what waits for whom, what is live since when; and its releases.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;
@@ -99,7 +99,7 @@ impl Visitor<'_> {
     }
 }
 
-fn request(project: &str, it: &v1::DeployRequest) -> Markup {
+fn request(project: &str, it: &v1::DeployRequest) -> Html {
     let button = |word: Word, text: &str| html! { button.first[matches!(word, Word::Approve | Word::SignOff)] id={ (text) "-" (it.number) } name="word" value=(word.as_str_name()) { (text) " request-" (it.number) } };
     html! {
         div.card id={ (it.kind) "-" (it.number) } {
@@ -133,7 +133,7 @@ fn request(project: &str, it: &v1::DeployRequest) -> Markup {
     }
 }
 
-fn facts(it: &v1::Release) -> Markup {
+fn facts(it: &v1::Release) -> Html {
     html! {
         p.facts {
             code { (it.digest) } (place(&it.r#ref, &it.commit)) span { (it.trust) } a href={ "/runs/" (it.run_id) } { "built by run-" (it.run_id) }
@@ -147,7 +147,7 @@ fn facts(it: &v1::Release) -> Markup {
     }
 }
 
-fn target((project, environment): (&str, &str), it: &v1::Target) -> Markup {
+fn target((project, environment): (&str, &str), it: &v1::Target) -> Html {
     let (live, rollout) =
         (it.history.first(), it.rollout.as_ref().filter(|it| it.phase() != Phase::Live));
     let sign = match rollout.map(v1::Rollout::phase) {

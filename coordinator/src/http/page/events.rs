@@ -1,7 +1,7 @@
 //! A project's events, their approval, and runs by hand.
 
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_proto::v1;
 use steading_proto::v1::event::State;
 use tonic::Status;
@@ -169,7 +169,7 @@ impl Visitor<'_> {
     }
 }
 
-fn form(project: &str, workflow: &v1::Workflow) -> Markup {
+fn form(project: &str, workflow: &v1::Workflow) -> Html {
     html! {
         form method="post" action={ "/projects/" (project) "/dispatch" } {
             @for (name, value) in [("repository", &workflow.repository), ("file", &workflow.file), ("once", &steading_base::uuid())] {
@@ -207,7 +207,7 @@ fn title(event: &v1::Event) -> String {
     .to_owned()
 }
 
-fn facts(it: &v1::Event) -> Markup {
+fn facts(it: &v1::Event) -> Html {
     html! {
         span { "event " (it.number) } (place(&it.r#ref, &it.commit))
         span { (it.kind) " " (it.activity) @if !it.actor.is_empty() { " by " bdi { (it.actor) } } @if it.cause == "poll" { ", found by a poll" } }

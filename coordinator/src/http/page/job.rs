@@ -4,7 +4,7 @@ use futures_util::{TryStreamExt as _, future};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, turn_of};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1::pipelines_client::PipelinesClient;
@@ -166,7 +166,7 @@ impl Visitor<'_> {
         of: v1::GetAttemptRequest,
         (job, step): (&str, &Step),
         query: &Fields,
-    ) -> Result<Markup, Status> {
+    ) -> Result<Html, Status> {
         let (line, has_failed) =
             (query.number::<u64>("line"), matches!(step.sign, Sign::Failed | Sign::Forgiven));
         let marked = line..=query.number::<u64>("to").max(line);
@@ -320,7 +320,7 @@ fn beside(
     job: &v1::Job,
     (steps, current): (&[Step], Option<&Step>),
     result: &JobResult,
-) -> Markup {
+) -> Html {
     html! {
         h2 { "Steps" }
         ol.steps {
@@ -344,7 +344,7 @@ fn beside(
 }
 
 /// With the marks that the runner leaves in words.
-fn shown(line: &str) -> Markup {
+fn shown(line: &str) -> Html {
     let (class, word, rest) = match line.strip_prefix("##[").and_then(|it| it.split_once(']')) {
         Some(("error", rest)) => ("red", "Error: ", rest),
         Some(("warning", rest)) => ("yellow", "Warning: ", rest),

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_model::duration_text;
 use steading_pipeline::outermost;
 use steading_proto::v1::{self, span::Kind};
@@ -83,7 +83,7 @@ impl<'a> Lens<'a> {
         query_of(&fields)
     }
 
-    pub(super) fn render(&self) -> Markup {
+    pub(super) fn render(&self) -> Html {
         let wanted = Vec::from_iter(self.rows.iter().filter(|it| self.wants(it)));
         let most = if self.query.get("all").is_some() { usize::MAX } else { JOBS_SHOWN };
         // However many have failed, the critical path is there.
@@ -119,13 +119,13 @@ impl<'a> Lens<'a> {
                     .any(|it| it.to_lowercase().contains(&self.part)))
     }
 
-    fn select(&self, Row { job, .. }: &Row<'_>) -> Markup {
+    fn select(&self, Row { job, .. }: &Row<'_>) -> Html {
         let is_selected = (job.job_id == self.selected).then_some("true");
         html! { a.name.soft href=(self.link("job", &job.job_id.to_string())) aria-current=[is_selected] { (either(&job.name, &job.key)) } }
     }
 
     /// The legs of a matrix, and the jobs of a called pipeline, are folded into one row. What failed stands on top.
-    fn tree(&self, wanted: &[&Row<'_>], shown: &[&Row<'_>]) -> Markup {
+    fn tree(&self, wanted: &[&Row<'_>], shown: &[&Row<'_>]) -> Html {
         let mut groups: BTreeMap<&str, (Vec<&Row<'_>>, Vec<&Row<'_>>)> = BTreeMap::new();
         wanted.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().0.push(it));
         shown.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().1.push(it));
@@ -158,7 +158,7 @@ impl<'a> Lens<'a> {
         }
     }
 
-    fn leaf(&self, it: &Row<'_>) -> Markup {
+    fn leaf(&self, it: &Row<'_>) -> Html {
         let job = it.job;
         let step = job.steps.iter().rfind(|it| it.status() != v1::step_progress::Status::Done);
         let said = either(either(&job.message, &job.waiting), step.map_or("", |it| &it.name));
@@ -179,7 +179,7 @@ impl<'a> Lens<'a> {
     }
 
     /// A line goes along each critical job, and down to the next one. Lengths are attributes: the policy refuses styles.
-    fn waterfall(&self, shown: &mut [&Row<'_>]) -> Markup {
+    fn waterfall(&self, shown: &mut [&Row<'_>]) -> Html {
         shown.sort_by_key(|it| {
             (it.job.queued_ms, it.sign == Sign::Waits, it.job.started_ms, it.job.job_id)
         });
@@ -220,7 +220,7 @@ impl<'a> Lens<'a> {
     }
 
     /// What the selected job's key needs on the left, what needs it on the right.
-    fn graph(&self) -> Markup {
+    fn graph(&self) -> Html {
         let Some(middle) = self.selected() else { return html! { p.quiet { "No job so far." } } };
         let mut legs: BTreeMap<&str, Vec<&Row<'_>>> = BTreeMap::new();
         self.rows.iter().for_each(|it| legs.entry(&it.job.key).or_default().push(it));

@@ -24,7 +24,7 @@ mod run;
 mod runs;
 
 use hyper::StatusCode;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use steading_core::Visit;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
@@ -61,7 +61,7 @@ pub(super) struct Page {
     pub(super) title: String,
     /// The way to it: texts, with where they lead.
     pub(super) trail: Vec<(String, String)>,
-    pub(super) body: Markup,
+    pub(super) body: Html,
     /// After so many milliseconds the script fetches it again; 0: never.
     pub(super) live_ms: u32,
     /// Grows with what agents have told of it; 0 where nothing goes on. A new leader has to be told again,
@@ -201,7 +201,7 @@ impl<'a> Visitor<'a> {
 }
 
 impl Page {
-    pub(super) fn new(title: &str, body: Markup) -> Self {
+    pub(super) fn new(title: &str, body: Html) -> Self {
         Self {
             status: StatusCode::OK,
             title: title.to_owned(),
@@ -215,7 +215,7 @@ impl Page {
     }
 
     /// One of a project's tabs, with `body` below the row of them.
-    fn tab(project: &str, tab: &str, body: Markup) -> Self {
+    fn tab(project: &str, tab: &str, body: Html) -> Self {
         let body = html! { (parts::tabs(project, tab)) (body) };
         Self { trail: parts::trail(project), ..Self::new(&format!("{tab} of {project}"), body) }
     }
@@ -259,7 +259,7 @@ impl Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · Steading" }
-                    @if !visitor.is_some_and(|it| it.is_again) { style { (PreEscaped(STYLE)) } }
+                    @if !visitor.is_some_and(|it| it.is_again) { style { (Html::from_already_escaped_const(STYLE)) } }
                     link rel="icon" href={ "/files/icon.svg?v=" (mark) };
                     script defer src={ "/files/page.js?v=" (mark) } {}
                 }
@@ -285,7 +285,7 @@ impl Page {
                 }
             }
         };
-        whole(self.status, "text/html; charset=utf-8", page.0.into())
+        whole(self.status, "text/html; charset=utf-8", page.into_string().into())
     }
 }
 

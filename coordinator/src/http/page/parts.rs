@@ -1,7 +1,7 @@
 //! What several views show alike.
 
 use form_urlencoded::Serializer;
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_base::now_ms;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Timestamp, duration_text};
@@ -67,15 +67,17 @@ impl Sign {
     }
 }
 
-impl maud::Render for Sign {
-    fn render(&self) -> Markup {
+impl maud::ToHtml for Sign {
+    fn append_html_to(&self, output: &mut maud::Output) {
         let (shape, colour, word) = self.looks();
-        html! { span.sign.(colour) role="img" aria-label=(word) title=(word) { (shape) } }
+        output.push(
+            html! { span.sign.(colour) role="img" aria-label=(word) title=(word) { (shape) } },
+        );
     }
 }
 
 /// The heading of a project's views, and the way to the others.
-pub(super) fn tabs(project: &str, current: &str) -> Markup {
+pub(super) fn tabs(project: &str, current: &str) -> Html {
     html! {
         h1 { (project) }
         nav.tabs aria-label="Of the project" {
@@ -96,7 +98,7 @@ pub(super) fn trail_of(run: &v1::Run) -> Vec<(String, String)> {
         .concat()
 }
 
-pub(super) fn ago(ms: u64) -> Markup {
+pub(super) fn ago(ms: u64) -> Html {
     let (date, minutes) = (Timestamp::from_ms(ms).date(), now_ms().saturating_sub(ms) / 60_000);
     let text = match minutes {
         0 => "just now".to_owned(),
@@ -108,7 +110,7 @@ pub(super) fn ago(ms: u64) -> Markup {
 }
 
 /// Of what goes on, in whole seconds so far; nothing of what has not begun.
-pub(super) fn took(started_ms: u64, finished_ms: u64) -> Markup {
+pub(super) fn took(started_ms: u64, finished_ms: u64) -> Html {
     let text = match (started_ms, finished_ms) {
         (0, _) => String::new(),
         (_, 0) => duration_text(now_ms().saturating_sub(started_ms).max(1_000) / 1_000 * 1_000)
@@ -119,7 +121,7 @@ pub(super) fn took(started_ms: u64, finished_ms: u64) -> Markup {
 }
 
 /// A ref and a commit, as people call them.
-pub(super) fn place(git_ref: &str, commit: &str) -> Markup {
+pub(super) fn place(git_ref: &str, commit: &str) -> Html {
     let pull = git_ref.strip_prefix("refs/pull/").and_then(|it| it.split('/').next());
     let name = ["refs/heads/", "refs/tags/"].iter().find_map(|kind| git_ref.strip_prefix(kind));
     html! {
@@ -154,7 +156,7 @@ pub(super) fn query_of(pairs: &[(&str, &str)]) -> String {
 }
 
 /// Where the result of a cached step came from, or why it had to be made.
-pub(super) fn origin(it: &v1::CachedStep) -> Markup {
+pub(super) fn origin(it: &v1::CachedStep) -> Html {
     let word = kind_word(it.kind());
     html! {
         @if it.kind() == v1::span::Kind::Ran {
@@ -170,7 +172,7 @@ pub(super) fn origin(it: &v1::CachedStep) -> Markup {
 }
 
 /// Each beside the lines that it is about.
-pub(super) fn annotations(all: &v1::Annotations) -> Markup {
+pub(super) fn annotations(all: &v1::Annotations) -> Html {
     html! {
         h2 #annotations { "Annotations" }
         @for it in &all.annotations {
@@ -188,7 +190,7 @@ pub(super) fn annotations(all: &v1::Annotations) -> Markup {
 }
 
 /// `says`: with what each said when it failed last.
-pub(super) fn tests(all: &[v1::Test], says: bool) -> Markup {
+pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
     html! {
         ul.rows { @for it in all {
             li {

@@ -5,7 +5,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_model::{Digest, duration_text};
 use steading_proto::v1;
 use tonic::Status;
@@ -85,7 +85,7 @@ impl Visitor<'_> {
     }
 
     /// What its jobs said besides their logs.
-    async fn left(&self, run: &v1::Run, all: &v1::Timeline) -> Result<Markup, Status> {
+    async fn left(&self, run: &v1::Run, all: &v1::Timeline) -> Result<Html, Status> {
         let (run_id, sum) = (run.run_id, |of: fn(&v1::JobTimeline) -> u32| {
             all.jobs.iter().map(|it| u64::from(of(it))).sum::<u64>()
         });
@@ -184,7 +184,7 @@ impl Visitor<'_> {
 }
 
 /// The lenses, and the filter that all have.
-fn chooser(lens: &Lens<'_>, query: &Fields) -> Markup {
+fn chooser(lens: &Lens<'_>, query: &Fields) -> Html {
     html! {
         div.chooser {
             nav.tabs aria-label="Lenses" { @for (name, text) in LENSES {
@@ -200,7 +200,7 @@ fn chooser(lens: &Lens<'_>, query: &Fields) -> Markup {
     }
 }
 
-fn panel(run_id: u64, Row { job, time, sign }: &Row<'_>) -> Markup {
+fn panel(run_id: u64, Row { job, time, sign }: &Row<'_>) -> Html {
     html! {
         aside.card aria-label="The selected job" {
             p { (sign) " " strong { bdi { (either(&job.name, &job.key)) } } }

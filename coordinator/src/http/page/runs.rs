@@ -1,6 +1,6 @@
 //! Lists of runs, and what can be done with one.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use steading_proto::v1;
 use tonic::{Code, Status};
 
@@ -31,7 +31,7 @@ impl Visitor<'_> {
         Ok(Page { trail: trail(&project.name), live_ms: CALM_MS, ..Page::new(&project.name, body) })
     }
 
-    async fn list(&self, project: &str, query: &Fields) -> Result<Markup, Status> {
+    async fn list(&self, project: &str, query: &Fields) -> Result<Html, Status> {
         let request = v1::ListRunsRequest {
             project: project.to_owned(),
             page_size: RUNS_SHOWN,
@@ -55,7 +55,7 @@ impl Visitor<'_> {
     }
 
     /// What the visitor can do with the run.
-    pub(super) async fn buttons(&self, run: &v1::Run) -> Markup {
+    pub(super) async fn buttons(&self, run: &v1::Run) -> Html {
         let (verb, text) = match sign(run) {
             Sign::Runs if !run.cancelling => ("cancel", "Cancel the run"),
             Sign::Runs => ("force", "End jobs with always(), too"),
@@ -107,7 +107,7 @@ pub(super) fn sign(run: &v1::Run) -> Sign {
     Sign::of(run.conclusion(), Sign::Runs)
 }
 
-pub(super) fn row(run: &v1::Run, with_project: bool) -> Markup {
+pub(super) fn row(run: &v1::Run, with_project: bool) -> Html {
     html! {
         li id={ "run-" (run.run_id) } {
             (sign(run))
@@ -125,7 +125,7 @@ pub(super) fn row(run: &v1::Run, with_project: bool) -> Markup {
     }
 }
 
-pub(super) fn facts(run: &v1::Run) -> Markup {
+pub(super) fn facts(run: &v1::Run) -> Html {
     html! {
         (place(&run.r#ref, &run.sha))
         span { (run.event_name) @if !run.actor.is_empty() { " by " bdi { (run.actor) } } }

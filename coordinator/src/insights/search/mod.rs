@@ -112,9 +112,8 @@ impl Insights {
                         let at = self.scan((run, piece, at), (&query, began), &mut lines)?;
                         lost.set(lost.get() || at.is_none());
                         let at = at.unwrap_or((u64::MAX, 0));
-                        stopped = Some(at).filter(|_| {
-                            began.elapsed() > SEARCH_MAX && lines.len() < HITS_OF_A_LOG_MAX
-                        });
+                        stopped = (began.elapsed() > SEARCH_MAX && lines.len() < HITS_OF_A_LOG_MAX)
+                            .then_some(at);
                     }
                 }
                 if !lines.is_empty() {

@@ -318,7 +318,7 @@ async fn ship(from: &Replica, to: &Replica, message: Message, cuts: &AtomicUsize
         return Shipped::Lost;
     };
     let less = |left: usize| left.checked_sub(1);
-    if cuts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok() {
+    if cuts.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok() {
         let half = file.metadata().unwrap().len() / 2;
         std::io::copy(&mut file.take(half), &mut incoming).unwrap();
         return Shipped::Lost;

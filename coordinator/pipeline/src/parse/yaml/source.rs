@@ -1,0 +1,72 @@
+//! A file's text as the parser gets it, and what is put right in its answers.
+
+use std::borrow::Cow;
+
+use super::Place;
+
+/// Where the stand-ins begin: the last code points for private use.
+const STAND_INS: u32 = 0x10_FF00;
+
+pub(super) struct Source<'t> {
+    /// YAML has no control characters, but scripts that colour their lines do: these are stand-ins here.
+    pub(super) text: Cow<'t, str>,
+    lines: Vec<&'t str>,
+}
+
+impl<'t> Source<'t> {
+    pub(super) fn new(text: &'t str) -> Self {
+        // A last line of spaces is none: else it could not be told whether a block's last line has an end.
+        let text = Some(text.trim_end_matches(' ')).filter(|it| it.ends_with('\n')).unwrap_or(text);
+        let is_refused = |it: char| it.is_control() && !"\0\t\n\r\u{85}".contains(it);
+        let stand_in =
+            |it: char| char::from_u32(STAND_INS + u32::from(it)).filter(|_| is_refused(it));
+        let lines = text.lines().collect();
+        if !text.contains(is_refused) || text.contains(|it| u32::from(it) >= STAND_INS) {
+            return Self { text: text.into(), lines };
+        }
+        Self { text: text.chars().map(|it| stand_in(it).unwrap_or(it)).collect(), lines }
+    }
+
+    /// Takes the stand-ins out of a scalar.
+    pub(super) fn restore(&self, scalar: &mut Cow<'_, str>) {
+        let meant = |it: char| u32::from(it).checked_sub(STAND_INS).and_then(char::from_u32);
+        if matches!(self.text, Cow::Owned(_)) {
+            *scalar = scalar.chars().map(|it| meant(it).unwrap_or(it)).collect();
+        }
+    }
+
+    /// Where the text of a block begins whose `|` or `>` stands there.
+    pub(super) fn below(&self, header: Place) -> Option<Place> {
+        let mut lines = self.lines.iter().enumerate().skip(header.line as usize);
+        lines.find_map(|(at, line)| Some(Place::at(at + 1, line.find(|it| it != ' ')? + 1)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::read;
+
+    /// But for the control characters these are the values of PyYAML.
+    #[test]
+    fn blocks_and_control_characters_are_read_as_they_are_written() {
+        for (text, want, line) in [
+            ("k: |\n  a", "a", 2),
+            ("k: |\n  a\n ", "a\n", 2),
+            ("k: |\n  a\n\n  ", "a\n", 2),
+            ("k: |+\n  a\n\n  ", "a\n\n", 2),
+            ("k: | # c\n\n  a\n", "\na\n", 3),
+            ("k: |\nb: c\n", "", 1),
+            ("k:\ta", "a", 1),
+            ("k:\n- 'a\nb'\n", "", 2),
+            ("# it\u{92}s\nk: echo \u{1b}[1m\u{7f}\n", "echo \u{1b}[1m\u{7f}", 2),
+        ] {
+            let root = read(text).unwrap().unwrap();
+            let value = root.member("k").unwrap();
+            assert_eq!(
+                (&*value.text().unwrap_or_default(), value.place.line),
+                (want, line),
+                "{text:?}"
+            );
+        }
+    }
+}
