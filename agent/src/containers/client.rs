@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bollard::errors::Error;
-use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker, body_full};
+use bollard::{BollardRequest, ClientVersion, Docker, body_full};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -35,6 +35,9 @@ pub(super) const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// What an engine puts before each piece that a container says.
 const AROUND_BYTES: usize = 8;
+
+/// The version that bollard is told. By a later one it would believe old engines, which call framed output raw.
+pub(super) const OLDEST: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
 
 /// How long an engine may take for an answer.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
@@ -67,15 +70,14 @@ pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
     let connections = Arc::new(Mutex::new(JoinSet::new()));
     let ask = move |request| ask(socket.clone(), heard.clone(), Arc::clone(&connections), request);
     let (address, timeout_s) = (Some("http://engine"), ANSWER_MAX.as_secs());
-    let client =
-        Docker::connect_with_custom_transport(ask, address, timeout_s, API_DEFAULT_VERSION)?;
+    let client = Docker::connect_with_custom_transport(ask, address, timeout_s, &OLDEST)?;
     Ok(unversioned(client))
 }
 
-/// Lets each engine answer in its own dialect. bollard puts its newest version before each path, which older engines refuse; one
-/// that was agreed on would be wrong when another engine listens there.
+/// Lets each engine answer in its own dialect. bollard puts a version before each path, and there is none that all take: Docker 20 and
+/// Podman end at [`OLDEST`], Docker 29 begins later. One that was agreed on would be wrong when another engine listens there.
 pub(super) fn unversioned(engine: Docker) -> Docker {
-    let version = format!("/v{API_DEFAULT_VERSION}/");
+    let version = format!("/v{OLDEST}/");
     engine.with_request_modifier(move |mut request| {
         if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
             *request.uri_mut() = uri;
@@ -210,6 +212,20 @@ mod tests {
         let info = async { client.info().await.unwrap_err().to_string() };
         let (error, said) = tokio::join!(info, engine(listener, &[b'x'; 64 << 10]));
         assert!(said < 16 * ANSWER_BYTES_MAX, "{said} bytes, {error}");
+    }
+
+    #[tokio::test]
+    async fn an_engine_is_asked_for_no_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("engine");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let client = client(socket, Heard::default()).unwrap();
+        let asked = async {
+            let mut line = [0; 12];
+            listener.accept().await.unwrap().0.read_exact(&mut line).await.unwrap();
+            line
+        };
+        assert_eq!(&tokio::join!(client.ping(), asked).1, b"GET /_ping H");
     }
 
     #[test]

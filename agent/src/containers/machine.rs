@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::{API_DEFAULT_VERSION, Docker};
+use bollard::Docker;
 use steading_model::FailureClass;
 use tokio::sync::watch;
 
-use super::client::unversioned;
+use super::client::{OLDEST, unversioned};
 use super::text;
 use crate::uses::NotHad;
 
@@ -68,7 +68,7 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
     let mut hangs = None;
     for socket in known()? {
         let path = text(&socket);
-        let Ok(engine) = Docker::connect_with_unix(&path, ANSWER_S_MAX, API_DEFAULT_VERSION) else {
+        let Ok(engine) = Docker::connect_with_unix(&path, ANSWER_S_MAX, &OLDEST) else {
             continue;
         };
         let engine = unversioned(engine);
