@@ -22,7 +22,10 @@ for part; do
   esac
 done
 { printf '%s\n' "${paths[@]}" "${trees[@]}"
-  ldd "$STEAD" "${paths[@]}" 2>/dev/null | grep -o '/[^ ]*' | grep -v ':$'
+  # Of a library that lies elsewhere, as that of a compiler in /opt, the loader then takes the system's.
+  ldd "$STEAD" "${paths[@]}" 2>/dev/null | grep -o '/[^ ]*' | grep -v ':$' | sort -u | while read -r path; do
+    case $path in /usr/*|/lib*) echo "$path";; *) ldconfig -p | grep -o "/.*/${path##*/}$" || true;; esac
+  done
 } | sort -u | while read -r path; do
   # With every link on the way.
   while :; do
