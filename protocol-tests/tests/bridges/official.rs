@@ -146,10 +146,10 @@ fn the_official_runners_containers_are_the_agents() {
         return;
     };
     let (host, dir) = (format!("unix://{}", engine.display()), it.farm.farm().dir());
-    // Busybox, and the libraries of this machine's node.
+    // Busybox, and the libraries of this machine's node with the list of where they are.
     let image = format!(
         "mkdir -p root/bin && cp \"$(command -v busybox)\" root/bin && for it in sh cat nc sleep; do ln -s busybox root/bin/$it; done
-         ldd official/externals/node20/bin/node | grep -o '/[^ ]*' | xargs cp -L --parents -t root
+         ldd official/externals/node20/bin/node | grep -o '/[^ ]*' | xargs cp -L --parents -t root /etc/ld.so.cache
          echo 'the image' >root/where && tar -C root -c . | docker import - {IMAGE}"
     );
     let made = Command::new("sh")
