@@ -282,8 +282,11 @@ fn failed(image: &str, error: &Error) -> NotHad {
 /// Whether it would say so again, and elsewhere, too: there is no such image, or no image of that name can
 /// be, or this is nobody who may have it.
 fn is_final(error: &Error) -> bool {
-    matches!(error, DockerResponseServerError { status_code: 400 | 404, .. })
-        || DENIED.iter().any(|why| error.to_string().contains(why))
+    matches!(
+        error,
+        DockerResponseServerError { status_code: 400 | 404, .. }
+            | Error::InvalidRequestPathError { .. }
+    ) || DENIED.iter().any(|why| error.to_string().contains(why))
 }
 
 /// An image's name and its tag or digest: without one the engine would bring all tags.
@@ -321,6 +324,13 @@ mod tests {
             // A job's own engine may say anything.
             assert_eq!(digest_of(&of(&format!("{digest}0")), name), None);
         }
+    }
+
+    #[tokio::test]
+    async fn a_path_in_the_place_of_an_image_is_the_workflows_fault() {
+        let engine = crate::containers::client::client("/none".into(), <_>::default()).unwrap();
+        let error = engine.inspect_image("./Dockerfile", PLAINLY).await.unwrap_err();
+        assert_eq!(failed("./Dockerfile", &error).class, FailureClass::Config);
     }
 
     #[test]

@@ -234,6 +234,7 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
             message: format!("{NOT_YAML}: {}", error.info()),
             hint: Some(match error.info().contains(IN_TEXT) {
                 true => "a text with `: ` in it wants quotes, or its own line below `|`",
+                false if error.info().starts_with("unexpected character") => "a value that begins with it wants quotes",
                 false => {
                     "look for wrong indentation and for an open quote or bracket, here and just before"
                 }

@@ -46,6 +46,14 @@ impl<'t> Source<'t> {
 mod tests {
     use super::super::read;
 
+    #[test]
+    fn a_value_in_brackets_that_begins_like_a_block_wants_quotes() {
+        assert_eq!(
+            read("v: [>=1]").unwrap_err().hint,
+            Some("a value that begins with it wants quotes")
+        );
+    }
+
     /// But for the control characters these are the values of PyYAML.
     #[test]
     fn blocks_and_control_characters_are_read_as_they_are_written() {
