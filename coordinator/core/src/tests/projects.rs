@@ -318,7 +318,8 @@ fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
     assert!(after[0].min(after[1]) > RUNS_GAP && after[0].abs_diff(after[1]) >= RUNS_GAP);
 }
 
-/// Lines that come between the proposals of any story.
+/// Lines that come between the proposals of any story. Those add legs to `b` and `h` with a `max-parallel`, which no
+/// planner gives to some legs of a job only: so these have other names.
 const LINES: [&str; 14] = [
     "project p",
     "project p",
@@ -329,10 +330,10 @@ const LINES: [&str; 14] = [
     "remove-project p",
     "grant ada p run",
     "secret p token",
-    "admit F1 a b(group=g) trust=foreign group=h cancels",
+    "admit F1 a z(group=g) trust=foreign group=h cancels",
     "admit F2 a trust=foreign ref=8 group=g",
-    "admit T1 a b c trust=trusted group=g",
-    "admit O1 a b trust=own",
+    "admit T1 a z c trust=trusted group=g",
+    "admit O1 a z trust=own",
     "agent a1 slots=3 on=foreign/self-hosted",
 ];
 
