@@ -4,6 +4,10 @@ use nix::time::{ClockId, clock_gettime};
 use steading_base::if_any;
 use tokio::time::Instant;
 
+/// A file that changed this short a time before it was looked at may change again
+/// without a new time. Nanoseconds.
+pub(crate) const RACY_NS: i64 = 2_000_000_000;
+
 /// Milliseconds on CLOCK_BOOTTIME: never set back, and goes on while the
 /// machine sleeps, so that a machine that was suspended does not wake up inside
 /// a lease that has ended elsewhere.

@@ -1,5 +1,6 @@
 //! The folders of one job. Made for it, and removed with all that it left.
 
+mod cleared;
 mod contained;
 mod folders;
 mod person;
@@ -10,14 +11,15 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, LazyLock};
 
 use nix::unistd::{getegid, geteuid};
 use parking_lot::Mutex;
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
+use cleared::Cleared;
 pub(crate) use folders::leaves_workspace;
 pub(crate) use person::RUSTUP_SETTINGS;
 
@@ -50,6 +52,8 @@ pub struct Workspace {
     steps: Arc<AtomicU32>,
     /// Files of an earlier step that nobody has open, for the next one to have under its own names.
     spare: Arc<Mutex<Vec<String>>>,
+    /// Of all jobs that follow each other here.
+    cleared: Arc<Cleared>,
     /// Begins the names of files that another step may have at the same time.
     mark: String,
 }
@@ -132,17 +136,18 @@ impl Workspace {
     pub fn create(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
         // Also over the folders themselves: what is in it is not the job's.
         steading_cas::detach_below(&root)?;
-        let workspace = Self::of(root, user, Arc::default());
+        let workspace = Self::of(root, user);
         workspace.renew(Left::Goes).map(|()| workspace)
     }
 
     /// The same behind a job that had these with mounts of its own: what it mounted is not here.
     pub(crate) fn create_again(&self, left: Left) -> io::Result<Self> {
-        let workspace = Self::of(self.root.clone(), self.user, Arc::clone(&self.spare));
+        let (spare, cleared) = (Arc::clone(&self.spare), Arc::clone(&self.cleared));
+        let workspace = Self { spare, cleared, ..Self::of(self.root.clone(), self.user) };
         workspace.renew(left).map(|()| workspace)
     }
 
-    fn of(root: PathBuf, user: Option<(u32, u32)>, spare: Arc<Mutex<Vec<String>>>) -> Self {
+    fn of(root: PathBuf, user: Option<(u32, u32)>) -> Self {
         let seen = Seen {
             workspace: root.join(DIR),
             temp: root.join(TEMP),
@@ -150,9 +155,9 @@ impl Workspace {
             files: root.join(FILES),
             tools: root.join(TOOLS),
         };
-        let (has_home, shown, steps) = (user.is_some(), Vec::new(), Arc::default());
-        let (is_contained, mark) = (false, String::new());
-        Self { root, user, has_home, is_contained, seen, shown, steps, spare, mark }
+        let (has_home, is_contained) = (user.is_some(), false);
+        let (shown, steps, spare, cleared, mark) = Default::default();
+        Self { root, user, has_home, is_contained, seen, shown, steps, spare, cleared, mark }
     }
 
     /// Removes what the job left; the folders stay for the next one.
@@ -255,13 +260,14 @@ impl Workspace {
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
     fn fresh(&self, path: &Path, mode: u32, kept: &str, left: Left) -> io::Result<()> {
         match if_there(fs::symlink_metadata(path))? {
+            Some(meta) if self.cleared.has(path, &meta) => return Ok(()),
             Some(meta) if self.is_ours(path, &meta, mode) => {
                 let folder = Dir::open(path)?;
-                return if folder.has_only(kept) {
-                    Ok(())
-                } else {
-                    left.remove(|| folder.clear_but(kept))
-                };
+                if !folder.has_only(kept) {
+                    return left.remove(|| folder.clear_but(kept));
+                }
+                self.cleared.note(&folder, &meta);
+                return Ok(());
             }
             Some(_) => left.remove(|| remove_tree(path))?,
             None => (),
@@ -275,8 +281,7 @@ impl Workspace {
     /// Whether it is as it was made.
     fn is_ours(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
         // A container's user may have had it.
-        let is_own = (meta.uid(), meta.gid()) == (geteuid().as_raw(), getegid().as_raw());
-        let is_same = is_own && meta.is_dir() && meta.mode() & 0o7777 == mode;
+        let is_same = is_own(meta) && meta.is_dir() && meta.mode() & 0o7777 == mode;
         self.user.is_none() && is_same && !has_attributes(path)
     }
 
@@ -415,6 +420,12 @@ impl Workspace {
             None => Ok(()),
         }
     }
+}
+
+/// Whether it is of this process's user and group.
+fn is_own(about: &fs::Metadata) -> bool {
+    static OWN: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
+    (about.uid(), about.gid()) == *OWN
 }
 
 /// Whether more versions of tools are there than may stay.

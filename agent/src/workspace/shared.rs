@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
-use nix::unistd::{getegid, geteuid};
+use rustix::fs::{AtFlags, FileType, Statx, StatxAttributes, StatxFlags, statx};
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
-use super::{ACTIONS, EVENT_FILE, FILES, Left, SEEN_FILES, Workspace, has_attributes};
+use super::{ACTIONS, EVENT_FILE, FILES, Left, SEEN_FILES, Workspace, has_attributes, is_own};
 
 /// Largest file that a step may write for its job, bytes: an output may have 1 MiB,
 /// and there may be many.
@@ -76,14 +76,12 @@ impl Workspace {
     fn use_again(&self, old: &str, name: &str) -> bool {
         let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
         let is_as_made = |it: fs::Metadata| {
-            let is_own = (it.uid(), it.gid()) == (geteuid().as_raw(), getegid().as_raw());
             it.is_file()
-                && is_own
+                && is_own(&it)
                 && (it.len(), it.nlink(), it.mode() & 0o7777) == (0, 1, WRITTEN_MODE)
         };
         self.may_spare()
             && fs::symlink_metadata(&from).is_ok_and(is_as_made)
-            && !has_attributes(&from)
             && (old == name || fs::rename(from, to).is_ok())
     }
 
@@ -234,25 +232,31 @@ impl Workspace {
 
     /// Empties what the agent writes for every job, and removes all else: secrets may be in it.
     pub(super) fn forget_shared(&self, left: Left) -> io::Result<()> {
-        let spare = self.spare.lock().clone();
-        for entry in fs::read_dir(self.root.join(FILES))? {
-            let entry = entry?;
-            let (path, name) = (entry.path(), entry.file_name());
-            // One with a second name is another file as well.
-            let is_alone =
-                |it: &fs::Metadata| it.is_file() && it.nlink() == 1 && it.mode() & 0o200 != 0;
+        let (spare, files) = (self.spare.lock().clone(), Dir::open(&self.root.join(FILES))?);
+        for (name, _) in files.entries()? {
+            let path = files.path().join(&name);
             let mut used = USED_AGAIN.into_iter().chain(spare.iter().map(String::as_str));
+            let about = || statx(&files, &name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS);
             if used.any(|used| name == used)
-                && let Some(about) = entry.metadata().ok().filter(is_alone)
+                && let Some(about) = about().ok().filter(can_be_used_again)
                 && !has_attributes(&path)
             {
-                // Also an empty one: root may have made it one that nobody can write to.
-                let mut open = OpenOptions::new();
-                open.write(true).truncate(about.len() > 0).custom_flags(O_NOFOLLOW).open(&path)?;
+                if about.stx_size > 0 {
+                    let mut open = OpenOptions::new();
+                    open.write(true).truncate(true).custom_flags(O_NOFOLLOW).open(&path)?;
+                }
             } else {
                 left.remove(|| remove_tree(&path))?;
             }
         }
         Ok(())
     }
+}
+
+/// One with a second name is another file as well, and root may have made one that nobody can write to.
+fn can_be_used_again(about: &Statx) -> bool {
+    FileType::from_raw_mode(about.stx_mode.into()).is_file()
+        && about.stx_nlink == 1
+        && about.stx_mode & 0o200 != 0
+        && !about.stx_attributes.intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND)
 }

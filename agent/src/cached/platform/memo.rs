@@ -15,16 +15,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
 use super::{PlatformError, machine_id};
+use crate::clock::RACY_NS;
 
 /// First bytes of a memo. Another version is as good as none.
 const MAGIC: &[u8; 8] = b"stdfp\0\0\x05";
 
 /// The same of the digest of a whole root. Another version where that is another digest.
 const SUM_MAGIC: &[u8; 8] = b"stdfp\0\0\x06";
-
-/// A file that changed this short a time before it was looked at may change again
-/// without a new time. Nanoseconds.
-const RACY_NS: i64 = 2_000_000_000;
 
 /// Longest that another reader is waited for, and how often it is looked at.
 const LOCK_WAIT: Duration = Duration::from_secs(60);

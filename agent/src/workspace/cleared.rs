@@ -1,0 +1,106 @@
+//! Which of a slot's folders are still as they were found behind an earlier job. Most jobs write to few of them, and to
+//! look into one costs several times as much as to ask for its times.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use parking_lot::Mutex;
+use steading_base::since_epoch;
+use steading_cas::{Dir, change_mark};
+
+use crate::clock::{RACY_NS, nanoseconds};
+
+/// Device, inode, and when it was last changed, which nobody can set: by a name in it, or by its mode, owner or attributes.
+type Stamp = (u64, u64, i64);
+
+/// Has a stamp for each folder of one slot at most.
+#[derive(Debug, Default)]
+pub(super) struct Cleared(Mutex<HashMap<OsString, Stamp>>);
+
+impl Cleared {
+    /// Whether it was noted, and nothing has happened to it since.
+    pub(super) fn has(&self, path: &Path, about: &Metadata) -> bool {
+        self.0.lock().get(path.as_os_str()) == Some(&stamp(about))
+    }
+
+    /// It is as a job wants it. `about`: from before that was looked into.
+    pub(super) fn note(&self, folder: &Dir, about: &Metadata) {
+        self.note_at(folder, about, i64::try_from(since_epoch().as_nanos()).unwrap_or(0));
+    }
+
+    fn note_at(&self, folder: &Dir, about: &Metadata, now_ns: i64) {
+        let stamp @ (.., changed_ns) = stamp(about);
+        if changed_ns <= now_ns - RACY_NS && change_mark(folder).is_some() {
+            self.0.lock().insert(folder.path().into(), stamp);
+        }
+    }
+}
+
+fn stamp(about: &Metadata) -> Stamp {
+    (about.dev(), about.ino(), nanoseconds(about.ctime(), about.ctime_nsec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::super::{Left, Workspace};
+    use super::*;
+
+    #[test]
+    fn a_folder_counts_as_cleared_only_until_anything_happens_to_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let above = Dir::open(dir.path()).unwrap();
+        if change_mark(&above).is_none() {
+            return println!("skipped: the times of this file system tell nothing");
+        }
+        let changes: [fn(&Path); 4] = [
+            |it| fs::write(it.join("left"), "").unwrap(),
+            |it| fs::set_permissions(it, Permissions::from_mode(0o777)).unwrap(),
+            |it| fs::remove_dir(it).and_then(|()| fs::create_dir(it)).unwrap(),
+            |it| {
+                let dated = fs::metadata(it).unwrap().modified().unwrap();
+                fs::write(it.join("left"), "").unwrap();
+                fs::File::open(it).unwrap().set_modified(dated).unwrap();
+            },
+        ];
+        for (number, change) in changes.into_iter().enumerate() {
+            let (cleared, path) = (Cleared::default(), dir.path().join(number.to_string()));
+            fs::create_dir(&path).unwrap();
+            let (folder, about) = (Dir::open(&path).unwrap(), || fs::metadata(&path).unwrap());
+            let made_ns = stamp(&about()).2;
+            cleared.note_at(&folder, &about(), made_ns + RACY_NS - 1);
+            assert!(!cleared.has(&path, &about()), "it may change again without a new time");
+            // As it has by the time that it is noted.
+            while above.touch().unwrap() <= made_ns {}
+            cleared.note_at(&folder, &about(), made_ns + RACY_NS);
+            assert!(cleared.has(&path, &about()));
+            assert!(!cleared.has(&dir.path().join("other"), &about()), "in another one's place");
+            change(&path);
+            assert!(!cleared.has(&path, &about()), "change {number}");
+        }
+    }
+
+    #[test]
+    fn what_a_job_leaves_in_a_folder_that_was_untouched_for_long_goes() {
+        let dir = tempfile::tempdir().unwrap();
+        let job = Workspace::create(dir.path().join("0"), None).unwrap();
+        let folders = Vec::from_iter(job.of_steps().map(|(folder, ..)| folder));
+        let above = Dir::open(dir.path()).unwrap();
+        let made_ns = above.touch().unwrap();
+        while above.touch().unwrap() <= made_ns {}
+        for folder in &folders {
+            let about = fs::metadata(folder).unwrap();
+            job.cleared.note_at(&Dir::open(folder).unwrap(), &about, i64::MAX);
+        }
+        for folder in &folders {
+            fs::write(folder.join("left"), "").unwrap();
+            job.create_again(Left::Goes).unwrap();
+            assert!(!folder.join("left").exists(), "{}", folder.display());
+        }
+    }
+}
