@@ -104,6 +104,8 @@ fn stamp(about: &fs::Metadata) -> (i64, i64, u64) {
 struct Doors {
     mounts: File,
     memory: File,
+    /// Which one that is.
+    memory_number: u64,
 }
 
 impl Namespaces {
@@ -121,15 +123,18 @@ impl Namespaces {
         let Some(view) = self.wanted.as_ref().filter(|_| self.job.is_none()) else {
             return Ok(());
         };
-        if self.machine.is_none() {
-            if !geteuid().is_root() {
-                // Own ids stay what they are, and groups are kept.
-                let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
-                unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
-                map_user(uid, uid, gid, gid).map_err(told)?;
+        let machine = match &self.machine {
+            Some(machine) => machine,
+            None => {
+                if !geteuid().is_root() {
+                    // Own ids stay what they are, and groups are kept.
+                    let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+                    unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
+                    map_user(uid, uid, gid, gid).map_err(told)?;
+                }
+                self.machine.insert(Doors::open()?)
             }
-            self.machine = Some(Doors::open()?);
-        }
+        };
         let (shown, above) = (view.sources()?, view.above());
         if let Some((doors, made)) = self.kept.take()
             && made.at.elapsed() < KEPT_MAX
@@ -140,7 +145,7 @@ impl Namespaces {
             // A mount goes with the folder that it is on, whoever removes that.
             && !made.mounts.were_any()
         {
-            doors.pass()?;
+            doors.pass(machine)?;
             (self.job, self.made) = (Some(doors), Some(made));
             return Ok(());
         }
@@ -173,9 +178,9 @@ impl Namespaces {
     /// As [`Self::enter`].
     pub(crate) fn outside<T>(&self, act: impl FnOnce() -> T) -> io::Result<T> {
         let (Some(machine), Some(job)) = (&self.machine, &self.job) else { return Ok(act()) };
-        machine.pass()?;
+        machine.pass(job)?;
         let done = act();
-        job.pass()?;
+        job.pass(machine)?;
         Ok(done)
     }
 
@@ -188,8 +193,10 @@ impl Namespaces {
         self.wanted = None;
         let (Some(machine), Some(job)) = (&self.machine, self.job.take()) else { return Ok(()) };
         // While this process is still there.
-        self.kept = self.made.take().filter(Made::is_as_it_was).map(|made| (job, made));
-        machine.pass()
+        let made = self.made.take().filter(Made::is_as_it_was);
+        machine.pass(&job)?;
+        self.kept = made.map(|made| (job, made));
+        Ok(())
     }
 }
 
@@ -257,14 +264,15 @@ fn changes() -> io::Result<Vec<Changed>> {
 impl Doors {
     fn open() -> io::Result<Self> {
         let open = |name: &str| File::open(Path::new("/proc/self/ns").join(name));
-        Ok(Self { mounts: open("mnt")?, memory: open("ipc")? })
+        let memory = open("ipc")?;
+        Ok(Self { mounts: open("mnt")?, memory_number: memory.metadata()?.ino(), memory })
     }
 
-    fn pass(&self) -> io::Result<()> {
+    /// `from`: where this process is.
+    fn pass(&self, from: &Self) -> io::Result<()> {
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
         // One that it is in already needs rights as well, which a user may not have.
-        let own = fs::metadata("/proc/self/ns/ipc")?.ino();
-        if self.memory.metadata()?.ino() != own {
+        if self.memory_number != from.memory_number {
             setns(&self.memory, CloneFlags::CLONE_NEWIPC)?;
         }
         Ok(())

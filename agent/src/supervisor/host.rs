@@ -64,6 +64,8 @@ struct Host {
     inbox: FrameBuffer,
     reports: File,
     backlog: Vec<u8>,
+    /// What any pipe is read into.
+    bytes: Vec<u8>,
     /// Readable once a child has ended.
     children: UnixStream,
     /// One of a line at most.
@@ -104,6 +106,7 @@ impl Host {
             inbox: FrameBuffer::default(),
             reports,
             backlog: Vec::new(),
+            bytes: vec![0; OUTPUT_FRAME_BYTES_MAX],
             children,
             running: Vec::new(),
             waiting: Vec::new(),
@@ -193,11 +196,10 @@ impl Host {
 
     /// Takes what the agent says. False: it has closed the pipe.
     fn read_orders(&mut self) -> io::Result<bool> {
-        let mut bytes = [0; 64 << 10];
         loop {
-            match self.orders.read(&mut bytes) {
+            match self.orders.read(&mut self.bytes) {
                 Ok(0) => return Ok(false),
-                Ok(len) => self.inbox.extend(&bytes[..len]),
+                Ok(len) => self.inbox.extend(&self.bytes[..len]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => (),
                 Err(error) => return Err(error),
@@ -240,7 +242,7 @@ impl Host {
             Order::Leave => self.leave()?,
             Order::EndJob => {
                 let left = self.end_everything();
-                let left = Leftovers { changed: Inherited::now() != self.inherited, ..left };
+                let left = Leftovers { changed: self.inherited.has_changed(), ..left };
                 self.leave()?;
                 self.report(&Report::JobEnded(left));
             }
@@ -391,11 +393,10 @@ impl Host {
         let line = running.line;
         for (stream, mut pipe) in running.pipes.drain(..) {
             let mut left = LAST_WORDS_BYTES_MAX;
-            let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
             let open = loop {
-                match read_some(&mut pipe, &mut bytes) {
+                match read_some(&mut pipe, &mut self.bytes) {
                     Piece::Bytes(len) => {
-                        self.report(&Report::Output(line, stream, bytes[..len].to_vec()));
+                        self.report(&Report::Output(line, stream, self.bytes[..len].to_vec()));
                         left = left.saturating_sub(len);
                         if left == 0 {
                             break true;
@@ -409,7 +410,7 @@ impl Host {
                 self.strays.push(pipe);
             }
         }
-        if self.reaper.has_nothing() && Inherited::now() == self.inherited {
+        if self.reaper.has_nothing() && !self.inherited.has_changed() {
             self.report(&Report::Last(line));
         }
         self.report(&Report::Exited(line, running.exit));
@@ -418,14 +419,13 @@ impl Host {
     fn read_output(&mut self) {
         let is_alone = self.running.len() == 1;
         for Running { line, pipes, held, .. } in &mut self.running {
-            let reports = held.turn(*line, read_both(pipes), is_alone);
+            let reports = held.turn(*line, read_both(pipes, &mut self.bytes), is_alone);
             reports.iter().for_each(|it| self.backlog.extend_from_slice(&it.encode()));
         }
     }
 
     fn drop_stray_output(&mut self) {
-        let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
-        self.strays.retain_mut(|pipe| !matches!(read_some(pipe, &mut bytes), Piece::End));
+        self.strays.retain_mut(|pipe| !matches!(read_some(pipe, &mut self.bytes), Piece::End));
     }
 
     fn report(&mut self, report: &Report) {

@@ -1,8 +1,9 @@
 //! How a supervisor begins: what its process is, and what it joins.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,6 +28,9 @@ const UMASK: u32 = 0o022;
 /// included, but for two that the C library keeps to itself.
 const INHERITED: [RangeInclusive<i32>; 2] = [1..=31, 34..=64];
 
+/// More than `/proc` says of a process's state, or of its limits; bytes.
+const TOLD_BYTES_MAX: usize = 4 << 10;
+
 /// What the agent wants of a supervisor from the beginning.
 #[derive(Debug, Default)]
 pub(super) struct Options {
@@ -42,24 +46,46 @@ pub(super) struct Options {
 
 /// What every process gets from its supervisor, and a job of the same user can change there, as by
 /// `prlimit --pid $PPID`, `renice`, `chrt` or `taskset`. What `ionice` does is not seen.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct Inherited {
-    /// Of `/proc/self/stat`: nice, real-time priority and policy.
-    scheduling: Vec<String>,
-    processors: Option<CpuSet>,
-    limits: Option<String>,
+    /// They stay open, for they are read behind each step.
+    files: [Option<File>; 2],
+    at_first: Settings,
 }
 
 impl Inherited {
     pub(super) fn now() -> Self {
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+        let files = ["/proc/self/stat", "/proc/self/limits"].map(|path| File::open(path).ok());
+        Self { at_first: Settings::read(&files), files }
+    }
+
+    pub(super) fn has_changed(&self) -> bool {
+        Settings::read(&self.files) != self.at_first
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Settings {
+    /// Of `/proc/self/stat`: nice, real-time priority and policy.
+    scheduling: Vec<String>,
+    processors: Option<CpuSet>,
+    limits: String,
+}
+
+impl Settings {
+    fn read(files: &[Option<File>; 2]) -> Self {
+        let [stat, limits] = files.each_ref().map(|file| {
+            let mut bytes = [0; TOLD_BYTES_MAX];
+            let length = file.as_ref().and_then(|it| it.read_at(&mut bytes, 0).ok()).unwrap_or(0);
+            String::from_utf8_lossy(&bytes[..length]).into_owned()
+        });
         // Behind its name, which is the second field of proc_pid_stat(5).
         let fields = (3..).zip(stat.rsplit(") ").next().unwrap_or_default().split(' '));
         let scheduling = fields.filter(|(number, _)| [19, 40, 41].contains(number));
         Self {
             scheduling: scheduling.map(|(_, field)| field.to_owned()).collect(),
             processors: sched_getaffinity(Pid::this()).ok(),
-            limits: fs::read_to_string("/proc/self/limits").ok(),
+            limits,
         }
     }
 }

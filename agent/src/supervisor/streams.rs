@@ -5,7 +5,7 @@
 
 use std::io::PipeReader;
 
-use super::frames::{Line, OUTPUT_FRAME_BYTES_MAX, Report};
+use super::frames::{Line, Report};
 use super::system::{Piece, read_some};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
@@ -44,11 +44,10 @@ impl Held {
 }
 
 /// Pipes that have ended go.
-pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>) -> Said {
-    let mut bytes = [0; OUTPUT_FRAME_BYTES_MAX];
+pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8]) -> Said {
     in_turns(|stream| {
         let at = pipes.iter().position(|it| it.0 == stream)?;
-        match read_some(&mut pipes[at].1, &mut bytes) {
+        match read_some(&mut pipes[at].1, bytes) {
             Piece::Bytes(len) => return Some(bytes[..len].to_vec()),
             Piece::End => drop(pipes.remove(at)),
             Piece::Nothing => (),
