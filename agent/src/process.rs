@@ -68,6 +68,12 @@ pub(crate) fn beyond_path(program: &str) -> Option<PathBuf> {
     folders.map(|folder| Path::new(folder).join(program)).find(|file| file.is_file())
 }
 
+/// What a script's file is called. `extension`: with its dot, if it has one.
+pub(crate) fn script_name(extension: &str) -> String {
+    // Python looks for modules beside its script first: by this name none can be imported.
+    format!("{}{extension}", if extension == ".py" { "step-script" } else { "script" })
+}
+
 /// A script as its file holds it. GitHub's runner leaves SIGPIPE ignored in what it starts, so that
 /// `nm FILE | grep -q NAME` succeeds there with `pipefail`. The standard library puts the signal's default action back in
 /// every child, so a shell is told itself: within a line, for the numbers of lines to stay.

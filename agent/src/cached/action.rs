@@ -18,13 +18,12 @@ const WORKSPACE_NODE: &str = "workspace";
 /// The script's name has the ending that its shell asks for.
 pub(super) fn script_name(shell: &[String]) -> String {
     let program = shell.first().map_or("", String::as_str);
-    let ending = match program.rsplit('/').next().unwrap_or(program) {
-        "python" | "python3" => "py",
-        "pwsh" | "powershell" => "ps1",
-        "cmd" => "cmd",
-        _ => "sh",
-    };
-    format!("script.{ending}")
+    crate::process::script_name(match program.rsplit('/').next().unwrap_or(program) {
+        "python" | "python3" => ".py",
+        "pwsh" | "powershell" => ".ps1",
+        "cmd" => ".cmd",
+        _ => ".sh",
+    })
 }
 
 /// The shell's arguments for a script at this path.

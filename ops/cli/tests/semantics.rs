@@ -454,3 +454,30 @@ jobs:
     place.write("p.yml", job);
     place.run(&["run", "p.yml", "-v"]).ended(0);
 }
+
+#[test]
+fn a_step_in_python_hides_no_module_of_the_project() {
+    if !std::path::Path::new("/usr/bin/python3").exists() {
+        return println!("skipped: the system has no Python");
+    }
+    let place = Place::empty();
+    place.write("src/script/__init__.py", "WHOSE = 'of the project'");
+    place.write(
+        "src/p.yml",
+        "on: push
+env: {PYTHONPATH: ., PYTHONDONTWRITEBYTECODE: 1}
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - uses: actions/checkout@v6
+      - shell: /usr/bin/python3 {0}
+        run: import script; print('cached', script.WHOSE)
+        x-steading: {cache: true}
+      - run: cd $RUNNER_TEMP; ln -s /usr/bin/python3 python; pwd >>$GITHUB_PATH
+      - shell: python
+        run: import script; print('plain', script.WHOSE)",
+    );
+    let said = place.run(&["run", "src/p.yml", "--source=src", "--data-dir=data", "--verbose"]);
+    said.ended(0).said("a | cached of the project").said("a | plain of the project");
+}
