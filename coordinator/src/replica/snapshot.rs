@@ -89,7 +89,7 @@ pub(crate) fn write(
     Ok(path)
 }
 
-/// Reads a snapshot and builds its state.
+/// Reads a snapshot and builds its state. It may come from the page cache: no other is given up for it by that.
 ///
 /// # Errors
 ///
@@ -138,6 +138,7 @@ pub(crate) fn stage(
     incoming: &Path,
     at: Position,
 ) -> Result<(Header, State), SnapshotError> {
+    forget_cache(vfs, incoming)?;
     let (header, state) = load(vfs, incoming)?;
     if header.at != at {
         return Err(SnapshotError::Damaged("it is of another index than announced"));
@@ -241,11 +242,13 @@ pub(crate) fn prune(
 ///
 /// [`SnapshotError`].
 pub(crate) fn check(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
+    forget_cache(vfs, path)?;
     read(vfs, path, &mut |_, _| true).map(drop)
 }
 
 /// Compares the file with the state, row by row.
 fn verify(vfs: &dyn Vfs, path: &Path, header: &Header, state: &State) -> Result<(), SnapshotError> {
+    forget_cache(vfs, path)?;
     let mut rows = state.rows();
     let found = read(vfs, path, &mut |key, value| {
         rows.next().is_some_and(|(want_key, want)| want_key == key && want == value)
@@ -256,6 +259,12 @@ fn verify(vfs: &dyn Vfs, path: &Path, header: &Header, state: &State) -> Result<
     Ok(())
 }
 
+/// What the page cache says proves nothing about the disk.
+fn forget_cache(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
+    vfs.open(path).map_err(io_error("open", path))?.forget_cache();
+    Ok(())
+}
+
 /// Shows every row, until `each` says no.
 fn read(
     vfs: &dyn Vfs,
@@ -263,8 +272,6 @@ fn read(
     each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<Header, SnapshotError> {
     let file = vfs.open(path).map_err(io_error("open", path))?;
-    // What the page cache says proves nothing about the disk.
-    file.forget_cache();
     let mut source = Source { file: &*file, path, at: 0, digests: blake3::Hasher::new() };
     if source.take(MAGIC.len())? != MAGIC {
         return Err(SnapshotError::Damaged("it is of another format"));

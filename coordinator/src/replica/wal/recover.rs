@@ -318,7 +318,8 @@ fn settle(
         zero(&mut **file, end as u64, used as u64).map_err(io_error("write", &path))?;
     }
     if reading.unproven < end || used > end {
-        file.sync_all().map_err(io_error("sync", &path))?;
+        // As for any frame: its place was on the disk before it.
+        file.sync_data().map_err(io_error("sync", &path))?;
     }
     Ok((end as u64, size as u64))
 }
