@@ -182,7 +182,9 @@ fn agent(
         false => RunAs::SelfInNewHome { sudo: host.sudo },
     };
     let (labels, images) = (labels(&host.labels), images(&host.labels)?);
-    let (slots, keeps_failed) = (host.slots.unwrap_or_else(cores), host.keep);
+    // One more, as Ninja has it on small machines: no core idles while a job waits for a disk, a network or its next step.
+    let slots = host.slots.unwrap_or_else(|| cores().saturating_add(1));
+    let keeps_failed = host.keep;
     Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })
 }
 

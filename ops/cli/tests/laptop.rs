@@ -364,3 +364,21 @@ fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_
         .for_each(git);
     run().said("of refs/heads/topic. main");
 }
+
+#[test]
+fn one_job_more_runs_at_once_than_there_are_cores() {
+    let (place, met) = (Place::empty(), crate::support::seen_by_jobs());
+    let legs = std::thread::available_parallelism().unwrap().get() + 1;
+    let meet = format!(
+        "cd {}; : >$LEG; until [ $(ls | wc -l) = {legs} ]; do sleep 0.02; done",
+        met.path().display()
+    );
+    let job = serde_json::json!({
+        "runs-on": "host",
+        "timeout-minutes": 2,
+        "strategy": {"matrix": {"leg": Vec::from_iter(0..legs)}},
+        "steps": [{"run": meet, "env": {"LEG": "${{ matrix.leg }}"}}],
+    });
+    place.write("src/p.yml", format!("on: push\njobs: {{it: {job}}}"));
+    place.run(&["run", "src/p.yml", "--data-dir", "data"]).ended(0);
+}

@@ -5,7 +5,7 @@ use clap::Args;
 // Kept in the state for `stead retry`, so that nothing secret belongs here.
 #[derive(Args, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Host {
-    /// Jobs that run at once [default: one per core]
+    /// Jobs that run at once [default: one more than there are cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
     /// Labels that this host has besides the usual ones, separated by commas. With
