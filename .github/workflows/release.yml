@@ -12,12 +12,12 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
-      - run: cargo build --release --locked --package stead --features buckets
+      - run: cargo build --profile dist --locked --package stead --features buckets
 
       # The same commit gives the same archive, if the program is the same.
       - name: Pack
         run: |
-          stead=${CARGO_TARGET_DIR:-target}/release/stead
+          stead=${CARGO_TARGET_DIR:-target}/dist/stead
           name=stead-$("$stead" --version | cut -d ' ' -f 2)-linux-$(uname -m)
           mkdir -p archives "$name/completions"
           strip -o "$name/stead" "$stead"
