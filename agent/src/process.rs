@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Command {
     /// The program, looked up in PATH of `env` where it has no `/`, and its arguments.
     pub argv: Vec<String>,
-    /// The whole environment, unless it inherits. Most of a command, and not sent as JSON.
-    #[serde(skip)]
+    /// The whole environment, unless it inherits.
     pub env: Vec<(String, String)>,
     pub cwd: PathBuf,
     /// User and group to run as; the supervisor's own where none.

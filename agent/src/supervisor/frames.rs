@@ -1,16 +1,18 @@
 //! What agent and supervisor say to each other: frames of a length (four bytes,
 //! little-endian), a kind (one byte) and a payload, over two pipes.
+//!
+//! The two may be of different versions: a supervisor is started by the program's path, where an upgrade puts the new
+//! one while the agent goes on. So a kind keeps its bytes.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
-use steading_model::codec::{Decode as _, Encode as _};
 
 use crate::process::{Command, Exit, Leftovers, Stream};
 use crate::view::View;
 
 /// Largest frame, bytes: above the kernel's bound for arguments and environment
-/// (2 MiB), the former escaped as JSON.
+/// (2 MiB), escaped as JSON.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// Largest piece of output in one frame, bytes: what a pipe holds.
@@ -70,12 +72,7 @@ pub(crate) struct NotStarted {
 impl Order {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Run(line, command) => {
-                let mut payload = line.to_le_bytes().to_vec();
-                String::from_utf8_lossy(&json(command)).encode(&mut payload);
-                command.env.encode(&mut payload);
-                frame(1, &payload)
-            }
+            Self::Run(line, command) => frame(1, &of(*line, &json(command))),
             Self::Cancel(line) => frame(2, &line.to_le_bytes()),
             Self::Deadline(at_ms) => frame(3, &at_ms.to_le_bytes()),
             Self::EndJob => frame(4, &[]),
@@ -91,11 +88,7 @@ impl Order {
         let line = || payload.split_first_chunk().ok_or_else(|| invalid("line"));
         let of = |line: &[u8; 4]| Line::from_le_bytes(*line);
         match kind {
-            1 => {
-                let parts = <(String, _)>::from_bytes(line()?.1);
-                let (rest, env) = parts.map_err(|_| invalid("command"))?;
-                Ok(Self::Run(of(line()?.0), Command { env, ..serde_json::from_str(&rest)? }))
-            }
+            1 => Ok(Self::Run(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             2 => Ok(Self::Cancel(of(line()?.0))),
             3 => {
                 let bytes = payload.try_into().map_err(|_| invalid("deadline"))?;
@@ -231,9 +224,8 @@ mod tests {
 
     #[test]
     fn frames_arrive_whole_however_they_are_cut() {
-        let env = vec![("A".into(), "\0\"é".into()), (String::new(), String::new())];
         let orders = [
-            Order::Run(2, Command { argv: vec!["true".into()], env, ..Command::default() }),
+            Order::Run(2, Command { argv: vec!["true".into()], ..Command::default() }),
             Order::Cancel(2),
             Order::Deadline(7),
             Order::Show(View::default()),
@@ -254,6 +246,14 @@ mod tests {
             }
             assert_eq!(seen, orders);
         }
+    }
+
+    #[test]
+    fn a_command_is_understood_as_agents_of_earlier_versions_say_it() {
+        let said = br#"{"argv":["true"],"env":[["A","b"]],"cwd":"/w","user":null,"timeout":null}"#;
+        let (argv, env) = (vec!["true".into()], vec![("A".into(), "b".into())]);
+        let command = Command { argv, env, cwd: "/w".into(), ..Command::default() };
+        assert_eq!(Order::decode(1, &of(2, said)).unwrap(), Order::Run(2, command));
     }
 
     #[test]
