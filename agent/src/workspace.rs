@@ -281,7 +281,8 @@ impl Workspace {
     /// Whether it is as it was made.
     fn is_ours(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
         // A container's user may have had it.
-        let is_same = is_own(meta) && meta.is_dir() && meta.mode() & 0o7777 == mode;
+        let is_same =
+            is_own(meta.uid(), meta.gid()) && meta.is_dir() && meta.mode() & 0o7777 == mode;
         self.user.is_none() && is_same && !has_attributes(path)
     }
 
@@ -422,10 +423,10 @@ impl Workspace {
     }
 }
 
-/// Whether it is of this process's user and group.
-fn is_own(about: &fs::Metadata) -> bool {
+/// Whether these are this process's.
+fn is_own(user: u32, group: u32) -> bool {
     static OWN: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
-    (about.uid(), about.gid()) == *OWN
+    (user, group) == *OWN
 }
 
 /// Whether more versions of tools are there than may stay.

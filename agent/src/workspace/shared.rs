@@ -72,12 +72,13 @@ impl Workspace {
         names.clone().try_for_each(make).inspect_err(|_| self.end_step(names))
     }
 
-    /// Gives a file that is as it was made another name, which costs a fraction of a new one.
+    /// Gives a file that is as it was made another name, which costs a fraction of a new one. Extended attributes go with
+    /// the job: with this mode they decide nothing.
     fn use_again(&self, old: &str, name: &str) -> bool {
         let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
         let is_as_made = |it: fs::Metadata| {
             it.is_file()
-                && is_own(&it)
+                && is_own(it.uid(), it.gid())
                 && (it.len(), it.nlink(), it.mode() & 0o7777) == (0, 1, WRITTEN_MODE)
         };
         self.may_spare()
@@ -253,10 +254,11 @@ impl Workspace {
     }
 }
 
-/// One with a second name is another file as well, and root may have made one that nobody can write to.
+/// One with a second name is another file as well, and root may have given one away, or made it one that nobody can write to.
 fn can_be_used_again(about: &Statx) -> bool {
     FileType::from_raw_mode(about.stx_mode.into()).is_file()
         && about.stx_nlink == 1
+        && is_own(about.stx_uid, about.stx_gid)
         && about.stx_mode & 0o200 != 0
         && !about.stx_attributes.intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND)
 }

@@ -145,3 +145,16 @@ fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
     }
     assert!(rustix::fs::getxattr(workspace.dir(), "user.note", &mut [0; 8][..]).is_err());
 }
+
+#[test]
+fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = Workspace::create(dir.path().join("0"), None).unwrap();
+    let event = job.put_shared(EVENT_FILE, b"{}", false).unwrap();
+    if let Err(error) = chown(&event, Some(geteuid().as_raw() + 1), None) {
+        return println!("skipped: files cannot be given away: {error}");
+    }
+    job.clear().unwrap();
+    job.put_shared(EVENT_FILE, b"{}", false).unwrap();
+    assert_eq!(fs::metadata(event).unwrap().uid(), geteuid().as_raw());
+}

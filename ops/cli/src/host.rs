@@ -36,7 +36,7 @@ pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     with.map(image).collect()
 }
 
-/// Jobs that this host can run at once.
+/// Processors that this process may use.
 pub fn cores() -> u32 {
     // It reads several files.
     static CORES: LazyLock<usize> =
