@@ -31,8 +31,9 @@ async fn who_waited_gets_the_result_or_the_very_failure() {
     assert_eq!(said, "failed");
     let failed = Failed { detail_digest: coordinator.detail.clone() };
     farm.coordinator(vec![Decision::Failed(failed)]);
-    let waited = farm.run(&failing).await;
+    let waited = farm.run(&failing.with(|it| it.spec.inputs.push("Makefil".into()))).await;
     assert!(waited.ran.cached, "not executed again");
+    assert_eq!(waited.ran.notes, ["no file is among its inputs for `Makefil`"]);
     assert_eq!(waited.ran.exit.code, Some(4));
     assert_eq!(waited.log, "broken\n");
     assert_eq!(waited.ran.effects.output, executed.ran.effects.output);

@@ -20,7 +20,7 @@ use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
 use crate::reach::{Reach, jobs, run_before};
 use crate::screen::Harmless;
-use crate::screen::render::called;
+use crate::screen::render::{called, whence};
 use crate::services::Pipelines;
 use crate::text::clean;
 
@@ -322,11 +322,14 @@ impl Log<'_> {
 }
 
 fn names(job: &v1::Job, result: &JobResult) -> HashMap<u32, String> {
-    let steps = job.steps.iter().map(|step| (step.index, &step.name, false));
-    let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name, step.cached)));
-    // Its lines are those of the run that executed it.
-    let name = |name, cached| format!("{}{}", clean(name), if cached { " (cached)" } else { "" });
-    steps.map(|(index, it, cached)| (index, name(it, cached))).collect()
+    let steps = job.steps.iter().map(|step| (step.index, &step.name, ""));
+    // Its lines are those of the job that executed it.
+    let ended = result
+        .steps
+        .iter()
+        .map(|it| (it.index, &it.name, whence(it.cached, it.outcome == "failure")));
+    let name = |name, whence| format!("{} {whence}", clean(name)).trim_end().to_owned();
+    steps.chain(ended).map(|(index, it, whence)| (index, name(it, whence))).collect()
 }
 
 fn heading(stream: u32, names: &HashMap<u32, String>) -> String {

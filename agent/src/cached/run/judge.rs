@@ -31,11 +31,7 @@ impl Step<'_, '_> {
             .cloned()
             .collect();
         ran.warnings.extend(missed(executed).filter(|_| !spec.whole && !is_barred(executed)));
-        let unmatched = spec.inputs.iter().filter(|it| self.key.unmatched.contains(it));
-        let patterns = Vec::from_iter(unmatched.map(String::as_str)).join("`, `");
-        if !patterns.is_empty() {
-            ran.notes.push(format!("no file is among its inputs for `{patterns}`"));
-        }
+        ran.notes.extend(self.note_of_unmatched());
         if !ran.exit.succeeded() {
             ran.undeclared = scan::undeclared(
                 &executed.log,
@@ -72,5 +68,13 @@ impl Step<'_, '_> {
             ));
         }
         Ok(())
+    }
+
+    /// Of inputs that may be mistyped. The key does not tell them: they are this step's, whoever executed it.
+    pub(super) fn note_of_unmatched(&self) -> Option<String> {
+        let unmatched =
+            self.request.spec.inputs.iter().filter(|it| self.key.unmatched.contains(it));
+        let patterns = Vec::from_iter(unmatched.map(String::as_str)).join("`, `");
+        (!patterns.is_empty()).then(|| format!("no file is among its inputs for `{patterns}`"))
     }
 }

@@ -124,7 +124,9 @@ impl Step<'_, '_> {
             outcome,
             hit: None,
         });
-        self.replay(found.await, log).await
+        let mut ran = self.replay(found.await, log).await?;
+        ran.notes.extend(self.note_of_unmatched());
+        Some(ran)
     }
 
     /// None where it is gone. A coordinator that is away has lost nothing.

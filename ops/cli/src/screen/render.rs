@@ -36,15 +36,19 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
         None => waits(step).unwrap_or("ended"),
     };
     let took = if end == "skipped" { "" } else { took.as_str() };
-    // No failure is kept: it is that of a job which this one has waited for.
-    let cached = match step.cached {
-        true if end.starts_with("failed") => "(as in another job)",
-        true => "(cached)",
-        false => "",
-    };
+    let cached = whence(step.cached, end.starts_with("failed"));
     let words = [end, took, cached].into_iter().filter(|word| !word.is_empty());
     let words: Vec<&str> = words.collect();
     format!("{}  {} … {}", clean(job), called(step.index, &step.name), words.join(" "))
+}
+
+/// What follows a step that was not executed. No failure is kept: it is that of a job which this one has waited for.
+pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
+    match (is_cached, has_failed) {
+        (true, true) => "(as in another job)",
+        (true, false) => "(cached)",
+        (false, _) => "",
+    }
 }
 
 /// Where it waits for another job, that in words.
@@ -281,7 +285,7 @@ pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
 
 /// Which steps were found in the cache, and how long it took who executed them: `cached: Build, Link; that saved 12.0s`.
 pub fn cached_line(result: &JobResult) -> Option<String> {
-    let cached = || result.steps.iter().filter(|step| step.cached);
+    let cached = || result.steps.iter().filter(|step| step.cached && step.outcome != "failure");
     let named = |step: &StepResult| {
         let is_shared = step.hit.as_ref().is_some_and(|hit| hit.shared);
         let shared = if is_shared { " (shared with another job)" } else { "" };
@@ -348,6 +352,8 @@ mod tests {
             result.steps.push(serde_json::from_value(step).unwrap());
             assert_eq!(cached_line(&result).as_deref(), want);
         }
+        result.steps.iter_mut().for_each(|step| step.outcome = "failure".to_owned());
+        assert_eq!(cached_line(&result), None, "it was another job's failure");
     }
 
     #[test]
