@@ -249,7 +249,7 @@ fn of_job(
                     && !matches!(class, FailureClass::User | FailureClass::Cancelled)
             };
             let class = outcome.class.filter(says_more);
-            let class = class.map_or_else(String::new, |class| format!(" ({class})"));
+            let class = class.map_or_else(String::new, |class| format!(" ({})", class.in_words()));
             let place = match job.has_begun() {
                 true => format!(", attempt {} at {agent}", job.attempts),
                 false => String::new(),

@@ -144,7 +144,7 @@ fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
 fn how(ended: &v1::EndedAttempt) -> String {
     let class = ended.failure_class().to_model().map(|class| match class {
         FailureClass::User => "failed",
-        class => class.as_str(),
+        class => class.in_words(),
     });
     match (class, &*clean(&ended.message)) {
         (None, "") => "given back".to_owned(),

@@ -318,7 +318,7 @@ fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Pat
         }
         if known.is_in_base(source, &request.sha) {
             out::tell(
-                "note: the base branch has this commit: checks of what a pull request has committed find nothing\n",
+                "note: this commit is on the base branch already, so the pull request has no changes for checks to look at\n",
             );
         }
     }

@@ -333,6 +333,8 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
     let (there, away) =
         (forge.place.path().join("forge"), format!("git://127.0.0.1:{}", kept_port()));
     run(&away).ended(3).said("cannot be had");
+    let explained = forge.place.run(&["explain", "--data-dir", "src/.steading/state"]).ended(0);
+    explained.said("failure (while fetching or storing)").said(": while fetching or storing, ");
     let said = run(there.to_str().unwrap()).ended(0);
     assert!(!said.to_string().contains("last time"), "{said}");
     let commit = forge.commit_of("me/tool", "v1");

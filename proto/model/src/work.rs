@@ -114,6 +114,14 @@ impl FailureClass {
         self.is_infrastructure() && self != Self::Preempted
     }
 
+    /// For people, who would look for the fault in a cache where an action's server is away.
+    pub const fn in_words(self) -> &'static str {
+        match self {
+            Self::Cache => "while fetching or storing",
+            other => other.as_str(),
+        }
+    }
+
     /// The name in messages and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
