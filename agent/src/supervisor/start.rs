@@ -17,7 +17,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 use signal_hook::consts::{FORBIDDEN, SIGCHLD};
 
-use super::system::limit;
+use super::system::{allow_open_files, limit};
 
 pub(super) const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
 
@@ -101,6 +101,8 @@ pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String
     if options.processes.is_some() {
         limit()?;
     }
+    // It may be refused where the machine's bound for all was lowered since.
+    let _ = allow_open_files();
     umask(Mode::from_bits_truncate(UMASK));
     // Whoever started the agent may have asked for another machine's name, or fixed addresses.
     let _ = personality::set(Persona::empty());

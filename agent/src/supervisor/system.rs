@@ -20,6 +20,9 @@ use crate::process::{Command, PATH_WHEN_UNSET, Stream, beyond_path, no_input};
 /// time for each.
 const OPEN_FILES_MAX: u64 = 1 << 20;
 
+/// So many at least, if the machine allows it, as on GitHub's: a desktop's shells begin with 1,024.
+const OPEN_FILES_MIN: u64 = 1 << 16;
+
 /// How much is read of a script that does not start, bytes.
 const FIRST_LINE_MAX: u64 = 256;
 
@@ -169,6 +172,12 @@ pub(super) fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = OFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFL)?);
     fcntl(fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     Ok(())
+}
+
+/// For this process and all that it starts.
+pub(super) fn allow_open_files() -> io::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(OPEN_FILES_MIN)), hard)?)
 }
 
 /// Bounds this process and all that it starts. The host's own limits may be lower: then
