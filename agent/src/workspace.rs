@@ -16,6 +16,7 @@ use std::sync::{Arc, LazyLock};
 
 use nix::unistd::{getegid, geteuid};
 use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
@@ -50,6 +51,8 @@ pub struct Workspace {
     shown: Vec<(PathBuf, PathBuf)>,
     /// How many steps have had files to write for their job.
     steps: Arc<AtomicU32>,
+    /// How many scripts stay as they are, for what their steps left running.
+    scripts: Arc<AtomicU32>,
     /// Files of an earlier step that nobody has open, for the next one to have under its own names.
     spare: Arc<Mutex<Vec<String>>>,
     /// Of all jobs that follow each other here.
@@ -156,8 +159,20 @@ impl Workspace {
             tools: root.join(TOOLS),
         };
         let (has_home, is_contained) = (user.is_some(), false);
-        let (shown, steps, spare, cleared, mark) = Default::default();
-        Self { root, user, has_home, is_contained, seen, shown, steps, spare, cleared, mark }
+        let (shown, steps, scripts, spare, cleared, mark) = Default::default();
+        Self {
+            root,
+            user,
+            has_home,
+            is_contained,
+            seen,
+            shown,
+            steps,
+            scripts,
+            spare,
+            cleared,
+            mark,
+        }
     }
 
     /// Removes what the job left; the folders stay for the next one.
@@ -175,7 +190,7 @@ impl Workspace {
         // them. Nobody else gets in, whatever the job opens up below.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
         let files = self.root.join(FILES);
-        if self.user.is_some() {
+        if self.user.is_some() || files.is_dir() && has_attributes(&files) {
             left.remove(|| remove_tree(&files))?;
         }
         for (folder, mode) in [(&self.root, mode), (&files, inner)] {
@@ -283,7 +298,7 @@ impl Workspace {
         // A container's user may have had it.
         let is_same =
             is_own(meta.uid(), meta.gid()) && meta.is_dir() && meta.mode() & 0o7777 == mode;
-        self.user.is_none() && is_same && !has_attributes(path)
+        self.user.is_none() && is_same && !has_attributes(path) && !is_locked(path)
     }
 
     /// The same folders, with places of their own in what steps see: the constant ones, if
@@ -427,6 +442,14 @@ impl Workspace {
 fn is_own(user: u32, group: u32) -> bool {
     static OWN: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
     (user, group) == *OWN
+}
+
+/// By root's `chattr +i` or `+a`: nobody can write to it as usual.
+const LOCKED: StatxAttributes = StatxAttributes::IMMUTABLE.union(StatxAttributes::APPEND);
+
+fn is_locked(folder: &Path) -> bool {
+    let about = statx(CWD, folder, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    about.is_ok_and(|it| it.stx_attributes.intersects(LOCKED))
 }
 
 /// Whether more versions of tools are there than may stay.

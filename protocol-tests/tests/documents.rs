@@ -20,7 +20,7 @@ const CRATES: &[(&str, &str)] = &[
 const REASONS: &[&str] = &["containers", "the forge", "other systems"];
 
 /// How many rows the tables of the page have, in their order.
-const ROWS: &[usize] = &[69, 24];
+const ROWS: &[usize] = &[70, 24];
 
 #[test]
 fn what_workflows_rely_on_has_a_test_or_a_reason() {

@@ -40,10 +40,12 @@ pub(super) async fn run_under(
         Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
         Err(error) => return Err(StepEnd::lost(error)),
     };
-    let written = collect_files(state.workspace, supervisor.has_left_nothing(), |text| {
-        state.secrets.mask(text)
-    })
-    .map_err(|error| not_done("the step's files cannot be read", error))?;
+    let is_last = supervisor.has_left_nothing();
+    if !is_last {
+        state.workspace.keep_script();
+    }
+    let written = collect_files(state.workspace, is_last, |text| state.secrets.mask(text))
+        .map_err(|error| not_done("the step's files cannot be read", error))?;
     Ok((end, written))
 }
 

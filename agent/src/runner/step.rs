@@ -221,7 +221,7 @@ pub(super) fn as_written(
 
 async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
     let Work { state, host, .. } = &work;
-    let name = state.workspace.own_file(&crate::process::script_name(script.shell.extension));
+    let name = state.workspace.script_file(&crate::process::script_name(script.shell.extension));
     let (shell, text) = (&script.shell.template, script.shell.script(&script.text));
     // An engine starts its processes anew, and the runners of other forges ignore no signal.
     let text = match host.containers.steps.is_none() && state.spec.hired.is_none() {

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
-use rustix::fs::{AtFlags, FileType, Statx, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
-use super::{ACTIONS, EVENT_FILE, FILES, Left, SEEN_FILES, Workspace, has_attributes, is_own};
+use super::{
+    ACTIONS, EVENT_FILE, FILES, LOCKED, Left, SEEN_FILES, Workspace, has_attributes, is_own,
+};
 
 /// Largest file that a step may write for its job, bytes: an output may have 1 MiB,
 /// and there may be many.
@@ -42,6 +44,19 @@ impl Workspace {
     /// Name of a shared file that belongs to the step.
     pub fn own_file(&self, name: &str) -> String {
         format!("{}{name}", self.mark)
+    }
+
+    /// Name of the step's script, which is `plain` until one has to stay.
+    pub(crate) fn script_file(&self, plain: &str) -> String {
+        match self.scripts.load(Ordering::Relaxed) {
+            0 => self.own_file(plain),
+            kept => self.own_file(&format!("after-{kept}-{plain}")),
+        }
+    }
+
+    /// No later script takes the place of this step's: a shell reads its own as it goes on, and programs start theirs again.
+    pub(crate) fn keep_script(&self) {
+        self.scripts.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Name of a file that the step writes for its job. Each step's has another one: what an
@@ -260,5 +275,5 @@ fn can_be_used_again(about: &Statx) -> bool {
         && about.stx_nlink == 1
         && is_own(about.stx_uid, about.stx_gid)
         && about.stx_mode & 0o200 != 0
-        && !about.stx_attributes.intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND)
+        && !about.stx_attributes.intersects(LOCKED)
 }

@@ -137,13 +137,19 @@ fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
     fs::write(&own, "a person's").unwrap();
     fs::hard_link(&own, event).unwrap();
     let flags = rustix::fs::XattrFlags::empty();
-    let noted = rustix::fs::setxattr(workspace.dir(), "user.note", b"left", flags);
+    let folders = [workspace.dir(), workspace.root().join(FILES)];
+    let noted =
+        folders.iter().try_for_each(|it| rustix::fs::setxattr(it, "user.note", b"left", flags));
     workspace.clear().unwrap();
     assert_eq!(fs::read_to_string(own).unwrap(), "a person's");
     if let Err(error) = noted {
         return println!("skipped: this file system takes no attributes: {error}");
     }
-    assert!(rustix::fs::getxattr(workspace.dir(), "user.note", &mut [0; 8][..]).is_err());
+    for folder in folders {
+        assert!(
+            folder.is_dir() && rustix::fs::getxattr(folder, "user.note", &mut [0; 8][..]).is_err()
+        );
+    }
 }
 
 #[test]
@@ -157,4 +163,21 @@ fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
     job.clear().unwrap();
     job.put_shared(EVENT_FILE, b"{}", false).unwrap();
     assert_eq!(fs::metadata(event).unwrap().uid(), geteuid().as_raw());
+}
+
+#[test]
+fn a_folder_that_root_has_locked_is_not_the_next_jobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = Workspace::create(dir.path().join("0"), None).unwrap();
+    let folder = File::open(&job.seen().temp).unwrap();
+    let lock = |flags| {
+        let had = rustix::fs::ioctl_getflags(&folder)? - rustix::fs::IFlags::APPEND;
+        rustix::fs::ioctl_setflags(&folder, had | flags)
+    };
+    if let Err(error) = lock(rustix::fs::IFlags::APPEND) {
+        return println!("skipped: no folder can be locked here: {error}");
+    }
+    let cleared = job.clear();
+    lock(rustix::fs::IFlags::empty()).unwrap();
+    cleared.unwrap_err();
 }

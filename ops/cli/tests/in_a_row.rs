@@ -115,3 +115,27 @@ fn behind_a_long_job_only_three_have_leases_though_short_ones_came_before() {
     wait_for(child, &["begun 2"], ask).ended(130);
     assert_eq!(told(&explained), 6, "{explained}");
 }
+
+#[test]
+fn what_a_step_left_running_finds_that_steps_script_and_no_later_one() {
+    let steps = [
+        "cd $RUNNER_TEMP
+         if [ -n \"$AGAIN\" ]; then echo first >done; exit; fi
+         mkfifo go done; (read <go; AGAIN=1 bash $0) >/dev/null 2>&1 &",
+        "cd $RUNNER_TEMP
+         if [ -n \"$AGAIN\" ]; then echo second >done; exit; fi
+         echo >go; test $(cat done) = first",
+    ];
+    run(&Place::empty(), 2, &steps).ended(0);
+}
+
+#[test]
+fn steps_may_open_as_many_files_as_on_github_whatever_the_terminal_allows() {
+    let step = "test $(ulimit -n) = 65536 || test $(ulimit -n) = $(ulimit -Hn)";
+    let place = Place::empty();
+    let run = command(&place, &format!("{{it: {}}}", job(1, &[step])));
+    let mut bounded = Command::new("sh");
+    bounded.args(["-c", "ulimit -Sn 512 && exec \"$@\"", "sh"]).arg(run.get_program());
+    bounded.args(run.get_args()).current_dir(place.path());
+    Said::of(bounded.output().unwrap()).ended(0);
+}
