@@ -190,7 +190,8 @@ impl Workspace {
         // them. Nobody else gets in, whatever the job opens up below.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
         let files = self.root.join(FILES);
-        if self.user.is_some() || files.is_dir() && has_attributes(&files) {
+        let is_changed = |it: fs::Metadata| it.is_dir() && !self.is_ours(&files, &it, inner);
+        if self.user.is_some() || fs::symlink_metadata(&files).is_ok_and(is_changed) {
             left.remove(|| remove_tree(&files))?;
         }
         for (folder, mode) in [(&self.root, mode), (&files, inner)] {

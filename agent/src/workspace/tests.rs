@@ -167,9 +167,13 @@ fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
 
 #[test]
 fn a_folder_that_root_has_locked_is_not_the_next_jobs() {
+    [TEMP, FILES].into_iter().for_each(check_locked);
+}
+
+fn check_locked(name: &str) {
     let dir = tempfile::tempdir().unwrap();
     let job = Workspace::create(dir.path().join("0"), None).unwrap();
-    let folder = File::open(&job.seen().temp).unwrap();
+    let folder = File::open(job.root().join(name)).unwrap();
     let lock = |flags| {
         let had = rustix::fs::ioctl_getflags(&folder)? - rustix::fs::IFlags::APPEND;
         rustix::fs::ioctl_setflags(&folder, had | flags)
