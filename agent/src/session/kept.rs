@@ -60,7 +60,7 @@ fn move_away(
         remove_tree(oldest)?;
     }
     remove_tree(dir)?;
-    Workspace::remove_tokens(root)?;
+    Workspace::remove_secrets(root)?;
     fs::rename(root, dir)?;
     let places = Workspace::places(dir);
     let [workspace, temp, home, tools] = places.each_ref().map(|place| place.display().to_string());

@@ -147,17 +147,17 @@ impl Workspace {
         Ok((folder.make_beneath(&inside, self.user)?, self.seen.files.join(inside)))
     }
 
-    /// Takes checkouts' credentials out of a job's folders that are to outlast it.
-    pub(crate) fn remove_tokens(root: &Path) -> io::Result<()> {
-        Self::remove_shared(root, super::TOKEN_FILES)
+    /// Takes checkouts' credentials out of a job's folders that are to outlast it, and scripts, in which secrets are spelt out.
+    pub(crate) fn remove_secrets(root: &Path) -> io::Result<()> {
+        Self::remove_shared(root, |it| it.starts_with(super::TOKEN_FILES) || it.contains("script"))
     }
 
-    /// Removes the shared files whose names begin so.
-    pub(crate) fn remove_shared(root: &Path, beginning: &str) -> io::Result<()> {
+    /// Removes the shared files of such names.
+    pub(crate) fn remove_shared(root: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<()> {
         let files = Dir::open_itself(&root.join(FILES))?;
         let entries = files.entries()?;
         let names = entries.iter().filter_map(|(name, _)| name.to_str());
-        names.filter(|it| it.starts_with(beginning)).try_for_each(|it| files.remove(it))
+        names.filter(|it| is_meant(it)).try_for_each(|it| files.remove(it))
     }
 
     /// Writes a file that the step may read, or a new one that it may write if `writable`.

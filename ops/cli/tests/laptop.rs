@@ -84,6 +84,17 @@ fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
 }
 
 #[test]
+fn the_folders_that_are_kept_have_no_script_with_a_secret_in_it() {
+    let place = Place::empty();
+    let step = "\n      - run: test -n '${{ secrets.S }}' -a";
+    write(&place, &format!("sleep 600 >/dev/null 2>&1 &{step} true{step} ''"));
+    place.run(&["run", "p.yml", "--keep", "--secret", "S=hunter2-kept"]).ended(1).said("3 steps");
+    let kept = place.path().join(".steading/state/agent/kept");
+    let found = Command::new("grep").args(["-rl", "hunter2-kept"]).arg(kept).output().unwrap();
+    Said::of(found).ended(1);
+}
+
+#[test]
 fn a_step_changes_the_machine_only_if_it_may() {
     if !nix::unistd::geteuid().is_root() {
         return println!("skipped: the test needs root, to run as somebody else");

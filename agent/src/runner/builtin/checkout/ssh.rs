@@ -47,7 +47,8 @@ pub(super) fn forget(state: &JobState<'_>, checkout: &Checkout) -> Result<(), St
     if checkout.persist_credentials {
         return Ok(());
     }
-    let removed = Workspace::remove_shared(state.workspace.root(), &format!("{}-", stem(checkout)));
+    let beginning = format!("{}-", stem(checkout));
+    let removed = Workspace::remove_shared(state.workspace.root(), |it| it.starts_with(&beginning));
     removed.map_err(|error| StepEnd::failure(format!("an `ssh-key` cannot be removed: {error}")))
 }
 
