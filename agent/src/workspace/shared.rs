@@ -249,7 +249,9 @@ impl Workspace {
     /// Empties what the agent writes for every job, and removes all else: secrets may be in it.
     pub(super) fn forget_shared(&self, left: Left) -> io::Result<()> {
         let (spare, files) = (self.spare.lock().clone(), Dir::open(&self.root.join(FILES))?);
-        for (name, _) in files.entries()? {
+        // One by one: where what was left stays, the first of it ends this.
+        for entry in fs::read_dir(files.path())? {
+            let name = entry?.file_name();
             let path = files.path().join(&name);
             let mut used = USED_AGAIN.into_iter().chain(spare.iter().map(String::as_str));
             let about = || statx(&files, &name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS);
