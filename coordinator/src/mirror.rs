@@ -72,6 +72,7 @@ struct Live {
     attempt: u32,
     steps: Vec<v1::StepProgress>,
     waiting: String,
+    wait: Option<v1::Wait>,
     /// Of the last change.
     sequence: u64,
 }
@@ -162,7 +163,9 @@ impl Mirrored {
         };
         match wire.status() {
             v1::job::Status::Running => wire.steps = live.steps.clone(),
-            v1::job::Status::Queued => wire.waiting = live.waiting.clone(),
+            v1::job::Status::Queued => {
+                (wire.waiting, wire.wait) = (live.waiting.clone(), live.wait.clone())
+            }
             v1::job::Status::Done | v1::job::Status::Unspecified => (),
         }
     }
@@ -189,10 +192,10 @@ impl Told {
             if known.is_none() && self.jobs.len() >= JOBS_PER_RUN_MAX {
                 continue;
             }
-            let v1::Job { attempt, mut steps, waiting, .. } = wire;
+            let v1::Job { attempt, mut steps, waiting, wait, .. } = wire;
             steps.truncate(STEPS_MAX);
             let sequence = known.map_or(0, |known| known.sequence);
-            let mut live = Live { attempt, steps, waiting, sequence };
+            let mut live = Live { attempt, steps, waiting, wait, sequence };
             let silent = known.is_none() && live.steps.is_empty() && live.waiting.is_empty();
             if silent || known == Some(&live) {
                 continue;

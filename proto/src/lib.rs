@@ -8,6 +8,7 @@ pub mod endpoint;
 pub mod forge;
 pub mod layer;
 pub mod leader;
+mod reason;
 pub mod tls;
 
 pub use convert::{
@@ -15,6 +16,7 @@ pub use convert::{
     reapi_digest_function,
 };
 pub use crowd::{Crowd, block};
+pub use reason::Reason;
 
 /// `steading.v1`: our own services.
 #[allow(

@@ -132,7 +132,7 @@ impl Containers {
         let image = body.image.clone().unwrap_or_default();
         let failed = |what: &str, (class, why): (FailureClass, String)| {
             let message = format!("the container of `{image}` cannot be {what}: {why}");
-            NotHad { message, class }
+            NotHad::new(class, message)
         };
         let own = mount(&self.programs(), portable::SEEN);
         mounts.push(Mount { read_only: Some(true), ..own });

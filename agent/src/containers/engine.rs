@@ -276,7 +276,7 @@ fn failed(image: &str, error: &Error) -> NotHad {
         error if answers(error) => FailureClass::ImagePull,
         _ => FailureClass::AgentLost,
     };
-    NotHad { message: format!("the image `{image}` cannot be had: {}", said(error)), class }
+    NotHad::new(class, format!("the image `{image}` cannot be had: {}", said(error)))
 }
 
 /// Whether it would say so again, and elsewhere, too: there is no such image, or no image of that name can

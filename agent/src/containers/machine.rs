@@ -46,7 +46,7 @@ impl Machine {
         connected.map_err(|why| {
             let class =
                 if self.is_watched { FailureClass::AgentLost } else { FailureClass::Config };
-            NotHad { message: format!("the job wants a container, and {why}"), class }
+            NotHad::new(class, format!("the job wants a container, and {why}"))
         })
     }
 

@@ -72,7 +72,7 @@ pub(super) async fn create(
             Ok(_) => return Ok(name),
             Err(error) if tried == NETWORKS_TRIED_MAX || !answers(&error) => {
                 let message = format!("the job's network cannot be made: {}", said(&error));
-                return Err(NotHad { message, class: FailureClass::AgentLost });
+                return Err(NotHad::new(FailureClass::AgentLost, message));
             }
             Err(_) => tried += 1,
         }

@@ -132,7 +132,7 @@ impl Own {
     pub(super) async fn client(&self) -> Result<Docker, NotHad> {
         let begun = self.engine.begin().await;
         // Another agent may have one.
-        begun.map_err(|message| NotHad { message, class: FailureClass::AgentLost })
+        begun.map_err(|message| NotHad::new(FailureClass::AgentLost, message))
     }
 
     /// Where the job's clients find it.

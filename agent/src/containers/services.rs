@@ -111,7 +111,7 @@ impl Service {
             let image = &about.image;
             let message =
                 format!("the service `{name}`: the container of `{image}` cannot be {what}: {why}");
-            NotHad { message, class }
+            NotHad::new(class, message)
         };
         let made = containers.create(engine, blueprint).await.map_err(|why| failed("made", why))?;
         if let Err(error) = engine.start_container(&made.id, None).await {

@@ -178,7 +178,7 @@ async fn build(
     Err(StepEnd { message, ..end })
 }
 
-fn failed(NotHad { message, class }: NotHad) -> StepEnd {
+fn failed(NotHad { message, class, .. }: NotHad) -> StepEnd {
     // The steps before it are not done again for that.
     let class = if class == FailureClass::ImagePull { FailureClass::Config } else { class };
     StepEnd::failed(class, message)

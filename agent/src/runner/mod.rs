@@ -192,14 +192,15 @@ pub async fn run(
     job.end.result.steps.extend(host.before.stage.take());
     // Nothing has begun that would have to be ended.
     let Some(begun) = begun else { return job.finish().await };
-    if let Err(NotHad { message, class }) = begun {
+    if let Err(NotHad { message, class, hint }) = begun {
         job.log("error", &message);
+        job.end.result.hint = hint.unwrap_or_default().to_owned();
         job.end.message = message;
         job.failed_class = Some(class);
         job.state.scope.status = Status::Failure;
         return job.finish().await;
     }
-    if let Some(NotHad { message, class }) = host.before.failed.take() {
+    if let Some(NotHad { message, class, .. }) = host.before.failed.take() {
         job.end.message = message;
         job.failed_class = Some(class);
         job.state.scope.status = Status::Failure;

@@ -271,7 +271,7 @@ impl Job<'_> {
 
     /// The end of what may not have begun.
     pub(super) fn or_refused(&self, place: &Place, done: Result<StepEnd, NotHad>) -> StepEnd {
-        done.unwrap_or_else(|NotHad { message, class }| self.refused(place, class, message))
+        done.unwrap_or_else(|NotHad { message, class, .. }| self.refused(place, class, message))
     }
 
     /// Warns of something that nothing fails by.

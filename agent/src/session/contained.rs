@@ -230,7 +230,7 @@ pub(super) async fn begin(
             let (conclusion, lost) = (Conclusion::Cancelled, held.refused.is_cancelled());
             JobEnd { conclusion, lost, ..JobEnd::empty() }
         }
-        Err(NotHad { class, message }) => {
+        Err(NotHad { class, message, .. }) => {
             say(&format!("##[error]{message}"));
             let lost = class == FailureClass::AgentLost;
             if !lost {
@@ -251,7 +251,7 @@ pub(super) async fn begin(
         (Conclusion::Failure, Some(class))
             if has_place && !end.lost && class == FailureClass::Config =>
         {
-            job.before.failed = Some(NotHad { class, message: end.message });
+            job.before.failed = Some(NotHad::new(class, end.message));
         }
         _ => {
             end.result.steps.push(stage);

@@ -66,6 +66,9 @@ pub(super) enum GitError {
     /// Another try gives the same.
     #[error("{0}")]
     Settled(String),
+    /// Permanent too, but another `--actions` source would not help: a missing tag, for example.
+    #[error("{0}")]
+    Unusable(String),
     #[error("{0}")]
     Passing(String),
 }
@@ -136,7 +139,7 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
             None if is_short => "; a commit is named by all its digits".to_owned(),
             None => String::new(),
         };
-        GitError::Settled(format!("`{place}` has no tag and no branch `{reference}`{hint}"))
+        GitError::Unusable(format!("`{place}` has no tag and no branch `{reference}`{hint}"))
     })
 }
 
@@ -291,9 +294,9 @@ async fn git(
         .await
         .map_err(|_| GitError::Passing(format!("{}: no end after {GIT_S_MAX} s", what())))?
         .map_err(|error: std::io::Error| match error.kind() {
-            std::io::ErrorKind::NotFound => {
-                GitError::Settled("actions are fetched by `git`, which is not installed".to_owned())
-            }
+            std::io::ErrorKind::NotFound => GitError::Unusable(
+                "actions are fetched by `git`, which is not installed".to_owned(),
+            ),
             _ => GitError::Passing(format!("{}: {error}", what())),
         })?;
     if status.success() {

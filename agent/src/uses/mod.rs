@@ -99,16 +99,22 @@ pub(crate) struct Had {
 pub(crate) struct NotHad {
     pub(crate) message: String,
     pub(crate) class: FailureClass,
+    /// What the user can do about it.
+    pub(crate) hint: Option<&'static str>,
 }
 
 impl NotHad {
+    pub(crate) fn new(class: FailureClass, message: impl Into<String>) -> Self {
+        Self { message: message.into(), class, hint: None }
+    }
+
     pub(crate) fn config(message: impl Into<String>) -> Self {
-        Self { message: message.into(), class: FailureClass::Config }
+        Self::new(FailureClass::Config, message)
     }
 
     /// It may go well elsewhere, or later.
     pub(crate) fn passing(message: impl Into<String>) -> Self {
-        Self { message: message.into(), class: FailureClass::Cache }
+        Self::new(FailureClass::Cache, message)
     }
 }
 
@@ -305,7 +311,7 @@ impl Library {
                 taken
             });
             let taken = taken.await.map_err(|error| GitError::Passing(error.to_string()))?;
-            Ok((taken.map_err(|error| GitError::Settled(error.to_string()))?.root, goes_by_tags))
+            Ok((taken.map_err(|error| GitError::Unusable(error.to_string()))?.root, goes_by_tags))
         })
         .await?;
         let upload = blobs.upload_tree(&tree).await;
@@ -344,6 +350,19 @@ async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
     blobs.upload_tree(&tree).await.is_ok().then_some(tree)
 }
 
+/// The error for an action that git could not fetch. `why` includes git's own output.
+fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
+    let hint = match why.contains("Could not resolve host") {
+        true => {
+            "is the machine offline? `--actions PATTERN=FOLDER` takes actions from git repositories at OWNER/REPO of an absolute folder"
+        }
+        false => {
+            "`--actions PATTERN=PLACE` of `stead run`, or of a farm's agent, says where it is: a URL, with USER:PASSWORD@ if it is private, or an absolute folder with git repositories at OWNER/REPO"
+        }
+    };
+    NotHad { message: format!("`{what}` cannot be had: {why}"), class, hint: Some(hint) }
+}
+
 /// Tries again what may go well then.
 async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
     what: &str,
@@ -354,11 +373,14 @@ async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
     for left in (0..TRIES).rev() {
         match attempt().await {
             Ok(value) => return Ok(value),
-            Err(GitError::Settled(why)) => {
+            Err(GitError::Unusable(why)) => {
                 return Err(NotHad::config(format!("`{what}` cannot be had: {why}")));
             }
+            Err(GitError::Settled(why)) => {
+                return Err(not_fetched(FailureClass::Config, what, &why));
+            }
             Err(GitError::Passing(why)) if left == 0 => {
-                return Err(NotHad::passing(format!("`{what}` cannot be had: {why}")));
+                return Err(not_fetched(FailureClass::Cache, what, &why));
             }
             Err(GitError::Passing(why)) => {
                 tracing::info!(what, why, "an action was not had, trying again");

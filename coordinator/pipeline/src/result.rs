@@ -25,6 +25,9 @@ pub struct JobResult {
     /// What `environment.url` came to, in a job that succeeded. It may be any text.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub environment_url: String,
+    /// What the user can do about a failure to set up the job. The outcome's message has no room for it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub hint: String,
 }
 
 /// The tests of an attempt.

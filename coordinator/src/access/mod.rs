@@ -193,7 +193,7 @@ pub(crate) fn upgrade_first() -> Status {
 }
 
 fn not_yet(lack: &str) -> Status {
-    Status::failed_precondition(format!(
+    steading_proto::Reason::UpgradeNotCommitted.status(format!(
         "the farm {lack} yet: upgrade all coordinators first, then `stead cluster commit-upgrade`"
     ))
 }

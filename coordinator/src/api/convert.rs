@@ -111,6 +111,7 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         continue_on_error: job.definition.continue_on_error,
         labels: if job.is_queued() { job.definition.labels.clone() } else { Vec::new() },
         waiting: String::new(),
+        wait: None,
         requeued: requeued(state, job),
         steps: job
             .lease()

@@ -9,6 +9,7 @@ use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId};
 use steading_pipeline::{is_of, meant};
 use steading_proto::v1;
+use steading_proto::v1::wait::Kind;
 
 use super::convert::{UNRECORDED, followed};
 use crate::intake::documents::Parsed;
@@ -77,14 +78,14 @@ impl Waits {
         let growing = self.growing();
         for job in jobs.iter_mut().filter(|job| job.status() == v1::job::Status::Queued) {
             let row = state.job(JobId::from_counter(job.job_id));
-            job.waiting = row.map_or_else(String::new, |row| {
-                worth_telling(explainer.wait(row), growing.as_deref())
-            });
+            let waiting =
+                row.and_then(|row| worth_telling(explainer.wait(row), growing.as_deref()));
+            waiting.unwrap_or_default().write_to(job);
         }
     }
 
     /// The sentences of the run's jobs that have one.
-    pub(super) fn of_run(&self, state: &State, run: RunId) -> BTreeMap<JobId, String> {
+    pub(super) fn of_run(&self, state: &State, run: RunId) -> BTreeMap<JobId, Waiting> {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
         let told = state.jobs_of(run).filter(|job| job.is_queued());
@@ -96,13 +97,13 @@ impl Waits {
         // A run of which nothing runs looks stuck. One job says it for all, and not its place, which changes all the time.
         let mut stands_still = state.run(run).is_some_and(|run| run.counts.leased == 0)
             && state.jobs_of(run).all(is_long_over);
-        let told = told.map(|job| match explainer.wait(job) {
+        let told = told.filter_map(|job| match explainer.wait(job) {
             Some(Wait::Full { .. }) if std::mem::take(&mut stands_still) => {
-                (job.id, BUSY.to_owned())
+                Some((job.id, Waiting::new(Kind::Unspecified, BUSY.to_owned(), BUSY.to_owned())))
             }
-            wait => (job.id, worth_telling(wait, growing.as_deref())),
+            wait => Some((job.id, worth_telling(wait, growing.as_deref())?)),
         });
-        told.filter(|(_, sentence)| !sentence.is_empty()).collect()
+        told.collect()
     }
 }
 
@@ -111,9 +112,35 @@ const TURN_MS_MAX: u64 = 60_000;
 
 const BUSY: &str = "the agents that could run it are busy with other runs";
 
-fn worth_telling(wait: Option<Wait>, growing: Option<&str>) -> String {
-    let wait = wait.filter(Wait::is_worth_telling);
-    wait.map_or_else(String::new, |wait| sentence(&wait, growing))
+/// The fields `waiting` and `wait` of a queued job.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Waiting {
+    sentence: String,
+    wait: Option<v1::Wait>,
+}
+
+impl Waiting {
+    fn new(kind: Kind, summary: String, sentence: String) -> Self {
+        Self { sentence, wait: Some(v1::Wait { kind: kind.into(), summary }) }
+    }
+
+    pub(super) fn write_to(self, job: &mut v1::Job) {
+        (job.waiting, job.wait) = (self.sentence, self.wait);
+    }
+}
+
+fn worth_telling(wait: Option<Wait>, growing: Option<&str>) -> Option<Waiting> {
+    let wait = wait.filter(Wait::is_worth_telling)?;
+    let kind = match wait {
+        Wait::Group { .. } => Kind::ConcurrencyGroup,
+        Wait::Request { .. } | Wait::Target { .. } => Kind::DeploymentRequest,
+        Wait::NoAgent if growing.is_some() => Kind::Unspecified,
+        _ if wait.is_hopeless() => Kind::NoMatchingAgent,
+        _ => Kind::Unspecified,
+    };
+    let (summary, sentence) = (format!("{wait:#}"), sentence(&wait, growing));
+    let summary = if sentence.starts_with(&summary) { summary } else { sentence.clone() };
+    Some(Waiting::new(kind, summary, sentence))
 }
 
 /// What is waited for. `growing`: what pools do, of which the state knows nothing.

@@ -60,7 +60,7 @@ pub(super) struct Watcher {
     pub(super) facts: Arc<Facts>,
     pub(super) waits: Waits,
     /// What was told of jobs that wait.
-    pub(super) waiting: BTreeMap<JobId, String>,
+    pub(super) waiting: BTreeMap<JobId, super::explain::Waiting>,
     /// When to look again.
     pub(super) waits_due: Instant,
 }
@@ -181,7 +181,7 @@ impl Watcher {
     fn wire(&self, state: &State, job: &Job) -> v1::Job {
         let mut wire = convert::job(state, job, &self.progress);
         if job.is_queued() {
-            wire.waiting = self.waiting.get(&job.id).cloned().unwrap_or_default();
+            self.waiting.get(&job.id).cloned().unwrap_or_default().write_to(&mut wire);
         }
         self.mirrored.add_to(&mut wire);
         wire

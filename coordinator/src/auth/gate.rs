@@ -6,6 +6,7 @@ use steading_base::now_ms;
 use steading_core::{Authority, Denial, REMOVED, State, serial_subject, subject};
 use steading_model::limits::RETURN_MS;
 use steading_model::{Role, Timestamp};
+use steading_proto::Reason;
 use steading_proto::layer::{Answer, Middleware, Next};
 use steading_proto::tls::{Certified, Peer, expired};
 use tonic::Status;
@@ -66,9 +67,8 @@ impl Gate {
                 self.connections.turns_away(it, WRITING.iter().any(|it| path.ends_with(it)))
             })
         {
-            return Err(Status::unavailable(
-                "this coordinator cannot use the object store: ask another one",
-            ));
+            return Err(Reason::TryAnotherCoordinator
+                .status("this coordinator cannot use the object store: ask another one"));
         }
         if let Some(caller) = caller {
             request.extensions_mut().insert(caller);
@@ -222,7 +222,7 @@ fn denied(denial: &Denial) -> Status {
 }
 
 fn gone() -> Status {
-    Status::unavailable("this coordinator is not of the group: ask another one")
+    Reason::TryAnotherCoordinator.status("this coordinator is not of the group: ask another one")
 }
 
 impl Middleware for Gate {

@@ -11,7 +11,7 @@ use steading_proto::v1::survey_request::Purpose;
 use tonic::Code;
 
 use crate::args::Farm;
-use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
+use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::context;
 use crate::exit::Failure;
 use crate::out;
@@ -94,14 +94,7 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
         Code::Unimplemented => {
             Failure::usage("the farm is of an earlier version: upgrade its coordinators")
         }
-        Code::Unavailable if it.message().contains("origin") => {
-            anyhow::anyhow!("{}", it.message()).into()
-        }
-        Code::PermissionDenied if it.message().contains("may not call") => {
-            Failure::usage("the cache as a whole is for admins to look at")
-        }
-        Code::FailedPrecondition => refusal("look at the cache", it),
-        _ => failure("look at the cache", it),
+        _ => refusal("look at the cache", it),
     })?;
     match verb {
         _ if args.json => out::line(as_json(&found, purpose))?,

@@ -8,7 +8,7 @@ use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::job::JobResult;
 use steading_pipeline::{Alone, meant};
-use steading_proto::v1;
+use steading_proto::{Reason, v1};
 
 use crate::args::Coordinated;
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure};
@@ -250,7 +250,7 @@ impl Reach {
         let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
         let got = match blobs.get(&digest).await {
             // That coordinator ends the connection in a moment. Nothing else is waited for: there may be many jobs.
-            Err(BlobsError::Remote(said)) if said.message().ends_with("ask another one") => {
+            Err(BlobsError::Remote(status)) if Reason::TryAnotherCoordinator.explains(&status) => {
                 with_blobs(FIRST_ANSWER_MAX, || blobs.get(&digest)).await
             }
             got => got,

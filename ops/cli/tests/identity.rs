@@ -69,7 +69,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place
         .run(&["status"])
         .ended(3)
-        .said("no agent can take 1 job; `b` of run-2: no agent has label `gpu`");
+        .said("no agent can take 1 job; `b` of run-2: it waits: no agent has label `gpu`");
     place
         .run(&["runs"])
         .ended(0)

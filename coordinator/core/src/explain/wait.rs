@@ -9,7 +9,8 @@ use crate::rows::Member;
 /// Most labels that a sentence names. Rows have it.
 const LABELS_TOLD_MAX: usize = 10;
 
-/// What a job waits for. `Display` is the sentence that a person reads.
+/// What a job waits for. `Display` is the sentence that a person reads. The alternate form (`{:#}`)
+/// leaves out trailing details: the position in a queue and the list of known labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// The farm was restored, and nobody has resumed it.
@@ -176,6 +177,7 @@ impl fmt::Display for Wait {
                 }
                 match ahead {
                     0 => Ok(()),
+                    _ if f.alternate() => Ok(()),
                     ahead => write!(f, "; {ahead} more before it"),
                 }
             }
@@ -206,6 +208,7 @@ impl fmt::Display for Wait {
                 Some(_) => {
                     write!(f, "every agent is too old for it, and lacks `{label}`: upgrade one")
                 }
+                None if f.alternate() => write!(f, "no agent has label `{label}`"),
                 None => {
                     let known =
                         known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));

@@ -39,7 +39,7 @@ impl Visitor<'_> {
             div.top {
                 h1 { (sign) bdi { (either(&run.title, &run.name)) } }
                 @if failed.is_some() { a #failure .button.first href={ "/runs/" (run_id) "/failure" } aria-keyshortcuts="f" { "First failing line" } }
-                @if run.jobs.iter().any(|job| job.waiting.starts_with("request-")) {
+                @if run.jobs.iter().filter_map(|job| job.wait.as_ref()).any(|wait| wait.kind() == v1::wait::Kind::DeploymentRequest) {
                     a #asks .button href={ "/projects/" (run.project) "/environments" } { "See what it asks for" }
                 }
                 (buttons)

@@ -30,7 +30,7 @@ use crate::follow::waits::Waits;
 use crate::out::tell_line;
 use crate::screen::render::{
     STEPS_NAMED_MAX, agent_line, annotation_line, as_progress, cached_line, executed_again,
-    failed_line, failed_step, is_among, job_hint, job_line, step_line,
+    failed_line, failed_step, is_among, job_line, step_line,
 };
 use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
@@ -433,8 +433,8 @@ impl Follower<'_> {
             self.screen.line(format!("  and {more} more: stead explain{}", named()));
         }
         let command = || format!("stead logs{}", named());
-        if let Some(hint) = job_hint(&job) {
-            self.screen.prose(hint);
+        if !result.hint.is_empty() {
+            self.screen.prose(&format!("  hint: {}", clean(&result.hint)));
             self.screen.line(format!("  whole log: {}", command()));
         }
         for (step, (text, cut)) in failed {

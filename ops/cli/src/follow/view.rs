@@ -212,8 +212,8 @@ impl Known {
             }
         }
         // Of all that wait in one line, the first says that it moves.
-        let place = job.waiting.rsplit_once("; ").filter(|it| it.1.ends_with(" more before it"));
-        let line = place.map_or(&*job.waiting, |(line, _)| line);
+        let queue = job.wait.as_ref().filter(|it| it.kind() == v1::wait::Kind::ConcurrencyGroup);
+        let line = queue.map_or(&*job.waiting, |queue| &queue.summary);
         let is_news = self.job.waiting.is_empty() || line != waiting;
         if !job.waiting.is_empty() && job.waiting != self.job.waiting && is_news {
             line.clone_into(waiting);
@@ -297,6 +297,10 @@ mod tests {
             let job = |job_id| v1::Job {
                 job_id,
                 waiting: format!("{waiting}; {job_id} more before it"),
+                wait: Some(v1::Wait {
+                    kind: v1::wait::Kind::ConcurrencyGroup.into(),
+                    summary: waiting.to_owned(),
+                }),
                 ..Default::default()
             };
             let event = v1::WatchRunEvent { jobs: (0..3).map(job).collect(), ..Default::default() };

@@ -1,5 +1,8 @@
 //! What is told of waits. What holds for all jobs is said with the first one.
 
+use steading_proto::v1;
+use steading_proto::v1::wait::Kind;
+
 use super::view::View;
 use crate::out::tell_line;
 use crate::screen::Screen;
@@ -24,11 +27,9 @@ impl Waits {
     /// A job waits for what may never come. `asked`: how commands name the run.
     pub(super) fn of_job(&mut self, screen: &Screen, view: &View, job: u64, asked: &str) {
         let Some(job) = view.job(job) else { return };
-        let why = clean(self.news(&job.waiting));
+        let why = clean(self.news(job));
         screen.prose(&format!("{}  waits: {why}", clean(&job.name)));
-        if ["no agent", "every agent"].iter().any(|it| why.contains(it))
-            // A pool grows.
-            && !why.contains("is there yet")
+        if job.wait.as_ref().is_some_and(|wait| wait.kind() == Kind::NoMatchingAgent)
             && !std::mem::replace(&mut self.lacks_agents, true)
         {
             screen.prose(LACKS_AGENTS);
@@ -49,13 +50,18 @@ impl Waits {
         }
     }
 
-    fn news<'a>(&mut self, why: &'a str) -> &'a str {
-        match why.split_once("; known labels: ") {
-            Some((lacking, labels)) if labels == self.labels => return lacking,
-            Some((_, labels)) => labels.clone_into(&mut self.labels),
-            None => (),
+    /// The reason why `job` waits, without the list of known labels if that was just printed.
+    fn news<'a>(&mut self, job: &'a v1::Job) -> &'a str {
+        if let Some(wait) = job.wait.as_ref().filter(|wait| wait.kind() == Kind::NoMatchingAgent)
+            && let Some(labels) = job.waiting.strip_prefix(&wait.summary)
+            && !labels.is_empty()
+        {
+            if labels == self.labels {
+                return &wait.summary;
+            }
+            labels.clone_into(&mut self.labels);
         }
-        why
+        &job.waiting
     }
 }
 
@@ -67,7 +73,12 @@ mod tests {
     fn labels_are_listed_again_only_where_they_are_others() {
         let mut waits = Waits::default();
         let (first, later) = ("no `gpu`; known labels: a", "no `gpu`; known labels: a, b");
-        let told = [first, "all are full", first, later].map(|why| waits.news(why));
+        let jobs = [first, "all are full", first, later].map(|why| {
+            let summary = why.split(';').next().unwrap().to_owned();
+            let wait = Some(v1::Wait { kind: Kind::NoMatchingAgent.into(), summary });
+            v1::Job { waiting: why.to_owned(), wait, ..Default::default() }
+        });
+        let told = jobs.each_ref().map(|job| waits.news(job));
         assert_eq!(told, [first, "all are full", "no `gpu`", later]);
     }
 }

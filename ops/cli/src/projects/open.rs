@@ -56,8 +56,7 @@ pub(crate) async fn open(
         Err(status) => status,
     };
     let is_older = status.code() == Code::Unimplemented
-        || status.code() == Code::FailedPrecondition
-            && status.message().contains("no projects yet");
+        || steading_proto::Reason::UpgradeNotCommitted.explains(&status);
     match (is_older, is_foreign) {
         (true, _) if is_part => Err(Failure::usage(RUNS_ALL)),
         (true, false) => Ok(Space::UNDIVIDED),

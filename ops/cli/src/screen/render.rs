@@ -122,19 +122,6 @@ pub fn agent_line(job: &v1::Job) -> Option<String> {
     (may_be_to_blame && is_of_a_farm).then(|| format!("  its agent was `{}`", clean(&job.agent)))
 }
 
-/// What to do about a job that ended before any step of it could fail.
-pub fn job_hint(job: &v1::Job) -> Option<&'static str> {
-    let lacks_an_action =
-        job.message.starts_with('`') && job.message.contains("` cannot be had: git ");
-    if lacks_an_action && job.message.contains("Could not resolve host") {
-        return Some(
-            "  hint: is the machine offline? `--actions PATTERN=FOLDER` takes actions from git repositories at OWNER/REPO of an absolute folder",
-        );
-    }
-    lacks_an_action
-        .then_some("  hint: `--actions PATTERN=PLACE` of `stead run`, or of a farm's agent, says where it is: a URL, with USER:PASSWORD@ if it is private, or an absolute folder with git repositories at OWNER/REPO")
-}
-
 /// The same lines, of which the marks that they begin with are green, red or yellow.
 pub fn coloured(lines: &str) -> String {
     let colours =

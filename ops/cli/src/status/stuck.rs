@@ -45,7 +45,7 @@ pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanatio
 /// Tells of them. What holds up those that pools grow for is told of the pools.
 pub(super) fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -> Option<String> {
     let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
-    let (name, why) = (clean(&job.name), clean(job.state.trim_start_matches("it waits: ")));
+    let (name, why) = (clean(&job.name), clean(&job.state));
     Some(format!(
         "no agent can take {jobs}; `{name}` of {run}: {why}; see `stead explain{arguments} {run}`"
     ))
