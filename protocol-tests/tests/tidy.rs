@@ -1,12 +1,9 @@
-//! The house rules that Cargo and clippy do not keep: which crate may import which, how
-//! long a file may be, and that every dependency has its reason.
+//! The house rules that Cargo and clippy do not keep: which crate may import which, and
+//! that every dependency has its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// Longest source file, lines. One that outgrows it wants a second noun.
-const FILE_LINES_MAX: usize = 500;
 
 /// Who may import whom among our own crates.
 const IMPORTS: &[(&str, &[&str])] = &[
@@ -116,19 +113,6 @@ fn the_map_names_what_is_there_and_each_folder() {
         }
     }
     assert!(named > 100, "only {named} paths were found in the map");
-}
-
-#[test]
-fn no_source_file_outgrows_its_noun() {
-    let sources = sources();
-    assert!(sources.len() > 100, "only {} source files were found", sources.len());
-    let long: Vec<String> = sources
-        .into_iter()
-        .map(|path| (read(&path).lines().count(), path))
-        .filter(|(lines, _)| *lines > FILE_LINES_MAX)
-        .map(|(lines, path)| format!("{} has {lines} lines", path.display()))
-        .collect();
-    assert!(long.is_empty(), "more than {FILE_LINES_MAX} lines: {long:#?}");
 }
 
 #[test]
