@@ -64,7 +64,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: steading-coordinator}
       containers:
         - name: coordinator
-          image: steading/coordinator:0.1.0
+          image: steading/coordinator:0.3.0-dev
           args:
             - --data-dir=/data
             - --discover

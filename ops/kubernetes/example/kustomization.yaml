@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
 images:
-  - {name: steading/coordinator, newName: registry.example.org/steading/coordinator, newTag: 0.1.0}
+  - {name: steading/coordinator, newName: registry.example.org/steading/coordinator, newTag: 0.3.0-dev}
 configMapGenerator:
   - name: steading
     namespace: steading

@@ -27,7 +27,7 @@ template:
     terminationGracePeriodSeconds: 3600
     containers:
       - name: agent
-        image: steading/agent:0.1.0
+        image: steading/agent:0.3.0-dev
         args:
           - --coordinator=https://steading-0.steading.steading.svc:7000,https://steading-1.steading.steading.svc:7000,https://steading-2.steading.steading.svc:7000
           - --data-dir=/data

@@ -2,4 +2,4 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../agents, ../../agents/pool]
 images:
-  - {name: steading/agent, newName: registry.example.org/steading/agent, newTag: 0.1.0}
+  - {name: steading/agent, newName: registry.example.org/steading/agent, newTag: 0.3.0-dev}
