@@ -130,7 +130,7 @@ pub fn main_of(edition: Edition) -> ExitCode {
     }
     // clap's own errors exit with 2, which is what bad usage is here.
     steading_proto::tls::install_crypto_provider();
-    let mut words = Cli::command().try_get_matches().unwrap_or_else(|error| {
+    let mut words = verbs::command().try_get_matches().unwrap_or_else(|error| {
         let error = verbs::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
         let text = exit::without_secrets(&error.to_string());
         if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {

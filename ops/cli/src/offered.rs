@@ -13,8 +13,8 @@ use crate::text::quoted;
 /// Options that say where. Of each group a command has one.
 const PLACES: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
 
-/// What tells that a command is for somebody else to run.
-const OTHERS: [&str; 2] = ["an admin", "who manages"];
+/// A line that names one of these roles suggests a command for another person to run.
+const OTHERS: [&str; 2] = ["an admin", "a project manager"];
 
 static GIVEN: OnceLock<Given> = OnceLock::new();
 

@@ -1,23 +1,35 @@
 //! The command line: all verbs, each with its line of help.
 
+mod help;
 mod slips;
 #[cfg(test)]
 mod starts;
 
-use clap::{Parser, Subcommand};
+use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
+pub(crate) use help::examples;
 pub use slips::explained;
 
 use crate::args;
 
-const TO_BEGIN: &str = "To begin with:
-  on this machine  stead run, then logs or explain
-  on a farm        stead login, submit --wait, runs, status
-  to set one up    stead dev to try it; coordinator, token create, agent";
+const AFTER_HELP: &str = concat!(
+    examples![
+        "stead run              # run the workflow of this repository here",
+        "stead logs             # print the logs of the last run",
+        "stead dev              # start a trial farm on this machine",
+        "stead submit --wait    # run the workflow on a farm",
+    ],
+    "\n\nRun `stead COMMAND --help` for a command's options and examples.",
+);
 
-/// Runs pipelines: here, or on a farm.
+/// The whole command line, with the commands grouped by task in its help.
+pub fn command() -> Command {
+    help::grouped(Cli::command())
+}
+
+/// Run GitHub Actions workflows on this machine or on a build farm
 #[derive(Debug, Parser)]
-#[command(name = "stead", version, about, max_term_width = 100, after_help = TO_BEGIN)]
+#[command(name = "stead", version, about, max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Cli {
     #[command(subcommand)]
     pub verb: Verb,
@@ -28,112 +40,112 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Verb {
-    /// Run a pipeline on this machine, with a whole farm inside this process
+    /// Run a workflow on this machine
     Run(args::Run),
-    /// Check pipelines without running them
+    /// Check workflows and actions for errors
     Lint(args::Lint),
-    /// Say what this machine has for jobs, what it lacks, and how to get that
+    /// Check which job features this machine supports
     Doctor(crate::doctor::Doctor),
-    /// Evaluate one expression and print its kind and value as JSON
+    /// Evaluate a workflow expression
     Expr(args::Expr),
-    /// Serve as a coordinator
+    /// Start a coordinator
     Coordinator(args::Coordinator),
-    /// Serve as an agent of a coordinator, or tell the farm what to do with one
+    /// Start an agent, or drain, cordon or remove one
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Agent(args::AgentOf),
-    /// Say whether a farm is well, and if not what to do
+    /// Check a farm's health
     Status(crate::status::Status),
-    /// List the agents of a farm
+    /// List a farm's agents and pools
     Agents(args::Agents),
-    /// Say what the jobs of each project cost in a month, and idle machines
+    /// Show the monthly cost of each project
     Cost(crate::cost::Cost),
-    /// Submit a pipeline to a coordinator
+    /// Run a workflow from this directory on a farm
     Submit(args::Submit),
     /// Follow a run until it ends
     Watch(args::Watch),
     /// Print the logs of a run
     Logs(args::Logs),
-    /// Print what the steps of a run wrote for people, as Markdown
+    /// Print a run's job summaries as Markdown
     Summary(args::Summary),
-    /// List runs, the newest first
+    /// List runs, newest first
     Runs(args::Runs),
-    /// Ask for the end of a run
+    /// Cancel a run
     Cancel(args::Cancel),
-    /// Say why jobs wait, or how they got where they are
+    /// Explain why jobs are waiting, failed or missed the cache
     Explain(args::Explain),
-    /// Let a run that has ended go on from what failed
+    /// Re-run the failed and cancelled jobs of a run
     Retry(args::Retry),
-    /// Named outputs of runs
+    /// List or download a run's artifacts
     Artifacts(args::Artifacts),
-    /// Projects: what each trusts, and how much of the farm it may have
+    /// Manage projects, their repositories and their limits
     Project(crate::projects::Project),
-    /// GitHub, Forgejo or Gitea, of whose repositories the farm is the CI server
+    /// Connect a GitHub, Gitea or Forgejo server
     Forge(crate::events::Forge),
-    /// List what happened in a project's repositories, and what came of it
+    /// List repository events and the runs that they started
     Events(crate::events::Events),
-    /// Approve a request to deploy; let a stranger's commit run, or have an event that failed tried again
+    /// Approve a deployment, or a pull request from a fork
     Approve(crate::approve::Approve),
-    /// Start a workflow of a project's repository by hand
+    /// Start a workflow of a connected repository manually
     Dispatch(crate::events::Dispatch),
-    /// Print a link that signs you in on the farm's page
+    /// Print a sign-in link for the web UI
     Web(crate::web::Web),
-    /// Find lines in the logs of a project's runs; exits with 1 where there is none, or with 3 if logs are lost as well
+    /// Search job logs
     Search(crate::insights::Search),
-    /// List the tests that fail, are flaky or slow, from the JUnit files that jobs left
+    /// List failing, flaky and slow tests
     Tests(crate::insights::Tests),
-    /// Have chat, mail or a pager hear of a project's runs, by signed webhooks
+    /// Send notifications to chat, mail or pager webhooks
     Notify(crate::events::Notify),
-    /// Where jobs deploy to: its rules, what is live there, what waits
+    /// Manage deployment environments and their rules
     Environment(crate::promotion::Environment),
-    /// What was built once, with its provenance
+    /// List and inspect releases and their provenance
     Release(crate::promotion::Release),
-    /// Ask for a release in an environment
+    /// Deploy a release to an environment
     Promote(crate::promotion::Promote),
-    /// Have an environment go back at once to what was live before
+    /// Roll an environment back to an earlier release
     Rollback(crate::promotion::Rollback),
-    /// Check that a farm made a file or an image, and say of what; exits with 1 where not
+    /// Verify the provenance of a file or an image
     Verify(crate::promotion::Verify),
-    /// Those who approve, each under all of their names
+    /// Manage deployment approvers
     Person(crate::promotion::Person),
-    /// Print who asked for, approved, released and deployed what, as lines of JSON
+    /// Print the audit trail as JSON lines
     Audit(crate::promotion::Audit),
-    /// Who may read, run or manage which project
+    /// Manage permissions on projects
     Grant(crate::projects::Grant),
-    /// What a project's workflows find in `secrets`
+    /// Manage a project's secrets
     Secret(crate::projects::Secret),
-    /// What a project's workflows find in `vars`
+    /// Manage a project's variables
     Variable(crate::projects::Variable),
-    /// Serve a farm's cache to this machine's build tools: Bazel, Gradle, ccache, sccache, turbo, nx and more
+    /// Serve the farm's cache to local build tools (cache proxy)
     Door(crate::door::Door),
-    /// What a farm keeps in its cache, what can go, and whom it believes
+    /// Inspect, verify and clean up the farm's cache
     Cache(crate::cache::Cache),
-    /// Keep a copy of the farm's state in a file
+    /// Back up the farm's state to a file
     Backup(args::Backup),
-    /// Make a new farm of one coordinator from a backup
+    /// Create a new farm from a backup
     Restore(args::Restore),
-    /// Go on with one coordinator of a farm whose majority is lost
+    /// Recover from one coordinator after losing the majority
     Recover(args::Recover),
-    /// Get a certificate by a join token, and write a context file that names it
+    /// Log in to a farm with a join token
     Login(args::Login),
-    /// Join tokens, which let agents, clients and coordinators in
+    /// Manage join tokens for users, agents and coordinators
     Token(args::Token),
-    /// Be the self-hosted runners of GitHub, Forgejo or Gitea
+    /// Provide self-hosted runners to GitHub, Gitea or Forgejo
     Bridge(crate::bridge::Bridge),
-    /// Let jobs of other CI systems in by their own identity tokens, without a stored key
+    /// Let other CI systems authenticate with OIDC tokens
     Issuer(crate::oidc::issuer::Issuer),
-    /// The keys that sign releases, and the identity tokens of jobs
+    /// Manage the keys that sign releases and OIDC tokens
     Keys(crate::oidc::keys::Keys),
-    /// Revoke a member's access: its calls are refused, its connections end
+    /// Revoke the access of a user, agent or coordinator
     Deny(args::Deny),
-    /// Take a denial back
+    /// Restore access that `stead deny` revoked
     Allow(args::Allow),
-    /// The coordinators of a farm
+    /// Show or change the cluster of coordinators
     Cluster(crate::cluster::Cluster),
-    /// Serve as a whole farm of several processes on this machine, to try it out
+    /// Start a trial farm on this machine
     Dev(crate::dev::Dev),
-    /// Print what completes words in a shell
+    /// Generate shell completions
     Completions(args::Completions),
-    /// Write manual pages
+    /// Generate man pages
     Man(args::Man),
 }
 
