@@ -19,7 +19,7 @@ fn a_verbs_own_help_begins_with_its_line_in_the_list_of_all() {
 
 #[test]
 fn a_verb_has_json_unless_it_serves_or_prints_something_else() {
-    fn without(verb: &clap::Command, above: &str) -> Vec<String> {
+    fn without(verb: &Command, above: &str) -> Vec<String> {
         let name = format!("{above} {}", verb.get_name());
         let below = Vec::from_iter(verb.get_subcommands().filter(|it| it.get_name() != "help"));
         let has = verb.get_arguments().any(|it| it.get_long() == Some("json"));
