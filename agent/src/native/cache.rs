@@ -35,19 +35,25 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
     let paths = lines(&required("path")?);
     let keys: Vec<String> = [vec![key.clone()], lines(&input("restore-keys"))].concat();
     if keys.len() > KEYS_MAX {
-        return Err(format!("{} keys, at most {KEYS_MAX} are allowed", keys.len()));
+        return Err(format!(
+            "Key Validation Error: Keys are limited to a maximum of {KEYS_MAX}, found {}.",
+            keys.len()
+        ));
     }
     keys.iter().try_for_each(|key| check(key))?;
 
     let only_look = is_on("lookup-only");
     let places = Places::of_job()?;
     let found = find(&keys, &paths, &places, only_look).unwrap_or_else(|why| {
-        say("warning", &format!("the cache is not restored: {why}"));
+        say("warning", &format!("Failed to restore cache: {why}"));
         None
     });
     let Some(found) = found else {
         if is_on("fail-on-cache-miss") {
-            return Err(format!("no cache is found for `{key}`, and `fail-on-cache-miss` is set"));
+            return Err(format!(
+                "Failed to restore cache entry. Exiting as fail-on-cache-miss is set. Input key: \
+                 {key}"
+            ));
         }
         line(&format!("Cache not found for input keys: {}", keys.join(", ")));
         line(&format!("[steading] {}", where_it_looked(|name| env::var(name).unwrap_or_default())));
@@ -64,13 +70,14 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
 fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
     let mode = variable("ACTIONS_CACHE_MODE");
     if CacheMode::ALL.iter().any(|it| it.as_str() == mode && !it.reads()) {
-        return format!("nothing was looked for: the workflow's `cache-mode` is `{mode}`");
+        return format!("cache lookup skipped: the workflow's `cache-mode` is `{mode}`");
     }
     let refs = ["GITHUB_REF", "GITHUB_BASE_REF"].map(variable);
     let refs: String =
         refs.iter().filter(|it| !it.is_empty()).map(|it| format!("`{it}` or ")).collect();
     format!(
-        "only that is found which runs of {refs}the default branch saved with the very same `path`"
+        "a cache matches only if a run on {refs}the default branch saved it with exactly the \
+         same `path`"
     )
 }
 
@@ -85,8 +92,9 @@ fn find(
     let Some((key, url)) = service.find(keys, &version(paths, places))? else { return Ok(None) };
     if !only_look {
         let unpacked = put(service.read(&url)?, places);
-        let files = unpacked.map_err(|error| format!("the archive of `{key}`: {error}"))?;
-        line(&format!("files and folders: {files}"));
+        let files = unpacked
+            .map_err(|error| format!("cannot extract the archive for key `{key}`: {error}"))?;
+        line(&format!("Files and directories extracted: {files}"));
     }
     Ok(Some(key))
 }
@@ -119,22 +127,22 @@ pub(super) fn save(restored: bool) -> Result<(), String> {
     match try_save(&key) {
         Ok(()) => line(&format!("Cache saved with key: {key}")),
         // Jobs side by side often want the same: only who does nothing else is told aloud.
-        Err(why) if restored => line(&format!("[warning]the cache is not saved: {why}")),
-        Err(why) => say("warning", &format!("the cache is not saved: {why}")),
+        Err(why) if restored => line(&format!("[warning]Failed to save cache: {why}")),
+        Err(why) => say("warning", &format!("Failed to save cache: {why}")),
     }
     Ok(())
 }
 
 fn try_save(key: &str) -> Result<(), String> {
     if key.is_empty() {
-        return Err("the input `key` is missing".to_owned());
+        return Err("Input required and not supplied: key".to_owned());
     }
     check(key)?;
     let (paths, places) = (lines(&required("path")?), Places::of_job()?);
     let home = env::var_os("HOME").map(PathBuf::from);
     let chosen = paths::chosen(&paths, &places.workspace, home.as_deref())?;
     if chosen.is_empty() {
-        return Err(format!("none of `{}` exists", paths.join("`, `")));
+        return Err(format!("none of the paths to cache exist: `{}`", paths.join("`, `")));
     }
     let (service, version) = (Service::new()?, version(&paths, &places));
     let mut upload = service.create(key, &version)?;
@@ -158,10 +166,13 @@ fn is_same(one: &str, other: &str) -> bool {
 fn check(key: &str) -> Result<(), String> {
     let chars = key.chars().count();
     if chars > KEY_CHARS_MAX {
-        return Err(format!("a key has {chars} characters, at most {KEY_CHARS_MAX} are allowed"));
+        return Err(format!(
+            "Key Validation Error: a key cannot be larger than {KEY_CHARS_MAX} characters, found \
+             {chars}."
+        ));
     }
     if key.contains(',') {
-        return Err(format!("the key `{key}` has a comma, which none may have"));
+        return Err(format!("Key Validation Error: {key} cannot contain commas."));
     }
     Ok(())
 }
@@ -182,13 +193,9 @@ mod tests {
     #[test]
     fn a_miss_says_where_it_looked() {
         for (mode, base, want) in [
-            ("write", "", "runs of `refs/pull/7/merge` or the default branch saved"),
-            ("read", "next", "runs of `refs/pull/7/merge` or `next` or the default branch saved"),
-            (
-                "write-only",
-                "",
-                "nothing was looked for: the workflow's `cache-mode` is `write-only`",
-            ),
+            ("write", "", "a run on `refs/pull/7/merge` or the default branch saved"),
+            ("read", "next", "a run on `refs/pull/7/merge` or `next` or the default branch saved"),
+            ("write-only", "", "cache lookup skipped: the workflow's `cache-mode` is `write-only`"),
         ] {
             let said = where_it_looked(|name| match name {
                 "ACTIONS_CACHE_MODE" => mode.to_owned(),

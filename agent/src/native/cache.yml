@@ -9,5 +9,5 @@ inputs:
   lookup-only: {default: 'false'}
   save-always:
     default: 'false'
-    deprecationMessage: it does not do what it says; use actions/cache/save with a condition
+    deprecationMessage: save-always does not work as intended; use actions/cache/save with an `if` condition instead
 runs: {using: node24, main: action-cache-restore, post: action-cache-save, post-if: success()}

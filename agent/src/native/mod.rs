@@ -78,7 +78,7 @@ fn optional(name: &str) -> Option<String> {
 }
 
 fn required(name: &str) -> Result<String, String> {
-    optional(name).ok_or_else(|| format!("the input `{name}` is missing"))
+    optional(name).ok_or_else(|| format!("Input required and not supplied: {name}"))
 }
 
 fn is_on(name: &str) -> bool {
@@ -105,7 +105,7 @@ fn tell(file: &str, name: &str, value: &str) -> Result<(), String> {
     let path = env::var_os(file).ok_or_else(|| format!("{file} is not set"))?;
     let open = OpenOptions::new().append(true).create(true).open(path);
     let written = open.and_then(|mut file| write!(file, "{name}<<{end}\n{value}\n{end}\n"));
-    written.map_err(|error| format!("{file} cannot be written: {error}"))
+    written.map_err(|error| format!("cannot write {file}: {error}"))
 }
 
 /// An annotation.

@@ -14,7 +14,7 @@ const LEVEL: i32 = 3;
 
 /// Writes an archive of these files and folders, with paths from the workspace.
 pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> Result<(), String> {
-    let failed = |error: io::Error| format!("the archive cannot be made: {error}");
+    let failed = |error: io::Error| format!("cannot create the cache archive: {error}");
     let mut tar = Command::new(env::var_os(TAR).unwrap_or_else(|| "tar".into()))
         .args(["--posix", "-cf", "-", "-P"])
         .args(places.transforms())
@@ -24,7 +24,7 @@ pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> R
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| format!("`tar` cannot be started, which makes the archive: {error}"))?;
+        .map_err(|error| format!("cannot run `tar` to create the cache archive: {error}"))?;
     let mut names = Vec::new();
     for path in chosen {
         names.extend_from_slice(places.name(path).as_os_str().as_bytes());
@@ -44,7 +44,9 @@ pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> R
     let ended = tar.wait().map_err(failed)?;
     written.map_err(failed)?;
     if !ended.success() {
-        return Err(format!("`tar` could not read all of it, as it says above: {ended}"));
+        return Err(format!(
+            "`tar` failed to create the cache archive ({ended}); see its output above"
+        ));
     }
     Ok(())
 }

@@ -106,8 +106,9 @@ impl Search {
         self.linked += usize::from(reached != Reached::Directly);
         if self.linked > LINKED_MAX {
             return Err(format!(
-                "links lead to more than {LINKED_MAX} names, the last one `/{name}`: exclude folders \
-                 that link to one another, as by `!**/node_modules/**`"
+                "followed symlinks to more than {LINKED_MAX} paths, most recently at \
+                 `/{name}`; exclude directories that link to each other, for example with \
+                 `!**/node_modules/**`"
             ));
         }
         // Where it leads: a link to nothing is nothing.

@@ -17,7 +17,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(3_600);
 const CACHES: &str = "twirp/github.actions.results.api.v1.CacheService";
 
 /// What a conflict means where nothing more is known of it.
-const THERE_ALREADY: &str = "it is there already";
+const THERE_ALREADY: &str = "the cache entry already exists";
 
 /// The service, as the job may ask it.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Service {
         keys: &[String],
         version: &str,
     ) -> Result<Option<(String, String)>, String> {
-        let (key, others) = keys.split_first().ok_or("no key")?;
+        let (key, others) = keys.split_first().ok_or("no cache key was given")?;
         let asked = json!({"key": key, "restore_keys": others, "version": version});
         let found = self.ask("GetCacheEntryDownloadURL", &asked)?.ok_or(THERE_ALREADY)?;
         let text = |name: &str| found[name].as_str().map(str::to_owned);
@@ -66,9 +66,14 @@ impl Service {
     /// Begins an entry, and gives what takes its archive.
     pub(super) fn create(&self, key: &str, version: &str) -> Result<Upload<'_>, String> {
         let made = self.ask("CreateCacheEntry", &json!({"key": key, "version": version}))?;
-        let made =
-            made.ok_or_else(|| format!("`{key}` was saved by another job, or is being saved"))?;
-        let url = made["signed_upload_url"].as_str().ok_or("the service says no address")?;
+        let made = made.ok_or_else(|| {
+            format!(
+                "Unable to reserve cache with key {key}, another job has saved or is creating \
+                 this cache."
+            )
+        })?;
+        let url =
+            made["signed_upload_url"].as_str().ok_or("the cache service returned no upload URL")?;
         Ok(Upload {
             service: self,
             url: url.to_owned(),

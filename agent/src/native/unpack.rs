@@ -88,7 +88,7 @@ pub(super) fn unpack(archive: impl Read, at: &dyn Fn(&Path) -> PathBuf) -> io::R
         let rest = read_all(decoder, at, (rights, is_root), &sender);
         drop(sender);
         let written = writers.into_iter().map(|writer| {
-            writer.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))
+            writer.join().unwrap_or_else(|_| Err(io::Error::other("an extraction thread panicked")))
         });
         let written: Vec<io::Result<()>> = written.collect();
         let failed = written.into_iter().collect::<io::Result<()>>();
@@ -181,7 +181,9 @@ fn read_all(
     // A folder that was made just now: what stands below it is of this archive.
     let mut new: Option<PathBuf> = None;
     // A writer that failed says why.
-    let send = |batch| sender.send(batch).map_err(|_| io::Error::other("no thread writes"));
+    let send = |batch| {
+        sender.send(batch).map_err(|_| io::Error::other("all extraction threads have stopped"))
+    };
     // The `tar` crate clears 32 KiB before each entry where it cannot seek.
     for entry in Archive::new(Forward { archive, at: 0 }).entries_with_seek()? {
         let mut entry = entry?;

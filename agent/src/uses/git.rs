@@ -121,7 +121,7 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     let bound = Duration::from_secs(ASKING_S_MAX);
     let said = tokio::time::timeout(bound, git(None, Some(place), &asked)).await;
     let said = said.map_err(|_| {
-        GitError::Passing(format!("git ls-remote: no answer in {ASKING_S_MAX} s, at {place}"))
+        GitError::Passing(format!("git ls-remote: no response after {ASKING_S_MAX}s from {place}"))
     })??;
     let find = |name: &str| {
         let lines = said.lines().filter_map(|line| line.split_once('\t'));
@@ -135,11 +135,11 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
         let is_short = reference.len() >= 7 && reference.bytes().all(|it| it.is_ascii_hexdigit());
         let release = |tag: &&str| Vec::from_iter(tag.split('.').map(|it| it.parse::<u32>().ok()));
         let hint = match longer.max_by_key(release) {
-            Some(tag) => format!("; it has `{tag}`"),
-            None if is_short => "; a commit is named by all its digits".to_owned(),
+            Some(tag) => format!("; did you mean `{tag}`?"),
+            None if is_short => "; to name a commit, use its full SHA".to_owned(),
             None => String::new(),
         };
-        GitError::Unusable(format!("`{place}` has no tag and no branch `{reference}`{hint}"))
+        GitError::Unusable(format!("no tag or branch `{reference}` found in `{place}`{hint}"))
     })
 }
 
@@ -178,7 +178,8 @@ async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Resul
         fs::write(scratch.join("packed-refs"), plain)
     });
     let written = written.await.map_err(std::io::Error::other).flatten();
-    written.map_err(|error| GitError::Passing(format!("its tags cannot be chosen: {error}")))
+    written
+        .map_err(|error| GitError::Passing(format!("cannot filter the repository's tags: {error}")))
 }
 
 /// As lines of `packed-refs`: the tags whose names may be written into a program, and mean nothing else to git.
@@ -205,7 +206,9 @@ async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitErr
     git(Some(scratch), None, &["archive", "--format=tar", &output, commit]).await?;
     let unpacked = blocking(move || tar::Archive::new(File::open(archive)?).unpack(files)).await;
     let unpacked = unpacked.map_err(std::io::Error::other).flatten();
-    unpacked.map_err(|error| GitError::Passing(format!("its archive cannot be unpacked: {error}")))
+    unpacked.map_err(|error| {
+        GitError::Passing(format!("cannot extract the repository's archive: {error}"))
+    })
 }
 
 /// The text of a file as it is in a commit. `scratch` is an empty folder. A lock file that is not there is empty.
@@ -292,10 +295,10 @@ async fn git(
     };
     let (status, out, errors) = tokio::time::timeout(Duration::from_secs(GIT_S_MAX), run)
         .await
-        .map_err(|_| GitError::Passing(format!("{}: no end after {GIT_S_MAX} s", what())))?
+        .map_err(|_| GitError::Passing(format!("{}: timed out after {GIT_S_MAX}s", what())))?
         .map_err(|error: std::io::Error| match error.kind() {
             std::io::ErrorKind::NotFound => GitError::Unusable(
-                "actions are fetched by `git`, which is not installed".to_owned(),
+                "`git` is required to fetch actions but is not installed".to_owned(),
             ),
             _ => GitError::Passing(format!("{}: {error}", what())),
         })?;
@@ -373,7 +376,7 @@ mod tests {
         let url = format!("git://{}/a/b", silent.local_addr().unwrap());
         let asked = commit_of(&Remote { url: url.clone(), credentials: None }, "v1").await;
         let Err(GitError::Passing(why)) = asked else { panic!("it has not waited") };
-        assert_eq!(why, format!("git ls-remote: no answer in 60 s, at {url}"));
+        assert_eq!(why, format!("git ls-remote: no response after 60s from {url}"));
     }
 
     #[test]

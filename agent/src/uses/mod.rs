@@ -174,7 +174,8 @@ impl Library {
             }
             Some(None) => {
                 return Err(NotHad::config(format!(
-                    "`{name}` is not in {LOCK_FILE}, which lists this workflow: write that file anew"
+                    "`{name}` is missing from {LOCK_FILE}, which covers this workflow; \
+                     regenerate the lock file"
                 )));
             }
             None => None,
@@ -188,12 +189,14 @@ impl Library {
                 server => (server, format!("{server}/")),
             };
             return Err(NotHad::config(format!(
-                "no source of actions is known for `{server}{owner}/{repo}`: the agent takes actions only \
-                 from where its --actions says, as in `--actions '{server}{owner}/*={from}'`"
+                "no action source is configured for `{server}{owner}/{repo}`; start the agent \
+                 with a matching `--actions`, such as `--actions '{server}{owner}/*={from}'`"
             )));
         };
         let refused = |status: tonic::Status| {
-            NotHad::passing(format!("the run does not say which commit `{name}` is: {status}"))
+            NotHad::passing(format!(
+                "cannot get this run's pinned commit of `{name}` from the coordinator: {status}"
+            ))
         };
         let pinned = pins.ask(&name).await.map_err(refused)?;
         if let Some(commit) = &pinned
@@ -203,9 +206,9 @@ impl Library {
         }
         // Not the workflow's fault then, and another agent may well have it.
         let or_astray = |error| match source.missing_folder().filter(|_| self.settings.patient) {
-            Some(folder) => {
-                NotHad::passing(format!("`{folder}` of the agent's --actions is not there"))
-            }
+            Some(folder) => NotHad::passing(format!(
+                "directory `{folder}` from the agent's `--actions` does not exist"
+            )),
             None => error,
         };
         let place = Remote::new(&source.of(action));
@@ -221,8 +224,9 @@ impl Library {
         }
         let stands = pins.say(&name, found).await.map_err(refused)?;
         let tree = blobs.fetch_tree(&stands.tree).await;
-        let tree =
-            tree.map_err(|error| NotHad::passing(format!("the files of `{name}`: {error}")))?;
+        let tree = tree.map_err(|error| {
+            NotHad::passing(format!("cannot fetch the files of `{name}`: {error}"))
+        })?;
         Ok(Had { commit: stands.id, fetched, unconfirmed, tree })
     }
 
@@ -237,7 +241,7 @@ impl Library {
         let asked = patiently(name, self.settings.patient, ask);
         let last = if self.settings.patient { None } else { fs::read_to_string(&note).ok() };
         let Some(last) = last.filter(|it| is_commit(it)) else { return Ok((asked.await?, None)) };
-        let silence = Some(format!("no answer in {} s", KNOWN_WAIT.as_secs()));
+        let silence = Some(format!("no response after {}s", KNOWN_WAIT.as_secs()));
         if self.silent.lock().contains(source) {
             return Ok((last, silence));
         }
@@ -294,7 +298,10 @@ impl Library {
         }
         // What is taken stays until it is uploaded.
         let blobs = &blobs.keeping();
-        let store = blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
+        let store = blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| NotHad::config("this agent has no local blob store"))?;
         let (tree, goes_by_tags) = patiently(&place.to_string(), self.settings.patient, || async {
             let passing = |error: std::io::Error| GitError::Passing(error.to_string());
             // Not among the notes, which may all be forgotten meanwhile.
@@ -315,7 +322,9 @@ impl Library {
         })
         .await?;
         let upload = blobs.upload_tree(&tree).await;
-        upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
+        upload.map_err(|error| {
+            NotHad::passing(format!("cannot store the files fetched from `{place}`: {error}"))
+        })?;
         self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
         // Who pins or locks what has run here needs no network for it, and gets what the forge said last.
         if goes_by_tags && !is_by_commit {
@@ -337,7 +346,7 @@ impl Library {
             .and_then(|()| fs::create_dir_all(&self.known))
             .and_then(|()| fs::write(note, text));
         if let Err(error) = kept {
-            tracing::debug!(%error, "what an action is, is not remembered");
+            tracing::debug!(%error, "cannot cache an action's resolved commit or tree on disk");
         }
     }
 }
@@ -354,13 +363,16 @@ async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
 fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
     let hint = match why.contains("Could not resolve host") {
         true => {
-            "is the machine offline? `--actions PATTERN=FOLDER` takes actions from git repositories at OWNER/REPO of an absolute folder"
+            "is the machine offline? Pass `--actions PATTERN=DIRECTORY` with an absolute path to \
+             fetch actions from local Git repositories at DIRECTORY/OWNER/REPO"
         }
         false => {
-            "`--actions PATTERN=PLACE` of `stead run`, or of a farm's agent, says where it is: a URL, with USER:PASSWORD@ if it is private, or an absolute folder with git repositories at OWNER/REPO"
+            "pass `--actions PATTERN=PLACE` to `stead run` or to the agent; PLACE is a URL (with \
+             USER:PASSWORD@ for a private repository) or the absolute path of a directory with \
+             Git repositories at OWNER/REPO"
         }
     };
-    NotHad { message: format!("`{what}` cannot be had: {why}"), class, hint: Some(hint) }
+    NotHad { message: format!("cannot fetch `{what}`: {why}"), class, hint: Some(hint) }
 }
 
 /// Tries again what may go well then.
@@ -374,7 +386,7 @@ async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
         match attempt().await {
             Ok(value) => return Ok(value),
             Err(GitError::Unusable(why)) => {
-                return Err(NotHad::config(format!("`{what}` cannot be had: {why}")));
+                return Err(NotHad::config(format!("cannot fetch `{what}`: {why}")));
             }
             Err(GitError::Settled(why)) => {
                 return Err(not_fetched(FailureClass::Config, what, &why));
@@ -383,7 +395,7 @@ async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
                 return Err(not_fetched(FailureClass::Cache, what, &why));
             }
             Err(GitError::Passing(why)) => {
-                tracing::info!(what, why, "an action was not had, trying again");
+                tracing::info!(what, why, "cannot fetch an action; retrying");
                 backoff.wait().await;
                 if patient {
                     tokio::time::sleep(PATIENCE).await;
@@ -422,7 +434,7 @@ mod tests {
             library.remember(&library.last_time(&place, "v1"), &commit);
             let began = Instant::now();
             let (had, why) = library.commit_of(action, (&source, &place), "v1").await.unwrap();
-            assert_eq!((&had, why.as_deref()), (&commit, Some("no answer in 10 s")));
+            assert_eq!((&had, why.as_deref()), (&commit, Some("no response after 10s")));
             assert_eq!(began.elapsed().as_secs(), waits.as_secs(), "{action}");
         }
     }

@@ -32,7 +32,10 @@ pub async fn find(
     if let Some(named) = named {
         return match release(named, memo).await {
             Some(_) => Ok(named.to_owned()),
-            None => Err(format!("`{}` (--node) is no node that runs here", named.display())),
+            None => Err(format!(
+                "`{}` (from `--node`) is not a working Node.js binary",
+                named.display()
+            )),
         };
     }
     let mut passed_over = String::new();
@@ -42,18 +45,18 @@ pub async fn find(
             continue;
         }
         let why = match release(&node, memo).await {
-            Some(release) if release < RELEASE_MIN => format!("is release {release}"),
+            Some(release) if release < RELEASE_MIN => format!("is version {release}"),
             Some(_) if others && closed_to_others(&node).is_ok_and(|closed| !closed.is_empty()) => {
-                "is closed to the users that jobs run as".to_owned()
+                "is not accessible to the users that jobs run as".to_owned()
             }
             Some(_) => return Ok(node),
-            None => "does not run".to_owned(),
+            None => "failed to run".to_owned(),
         };
         passed_over.push_str(&format!("; `{}` {why}", node.display()));
     }
     Err(format!(
-        "actions in JavaScript need node, release {RELEASE_MIN} or newer, and there is none on \
-         PATH{passed_over}: install it, or name one with --node"
+        "JavaScript actions require Node.js {RELEASE_MIN} or newer, but PATH has no usable \
+         `node`{passed_over}; install Node.js or pass `--node`"
     ))
 }
 
@@ -119,8 +122,8 @@ mod tests {
         assert_eq!(find(None, &path, false, &memo).await.unwrap(), folders[2].join("node"));
         let old = folders[0].to_str().unwrap();
         let why = find(None, old, false, &memo).await.unwrap_err();
-        assert!(why.contains("is release 18") && why.contains("--node"), "{why}");
+        assert!(why.contains("is version 18") && why.contains("--node"), "{why}");
         let why = find(Some(&folders[1].join("node")), &path, false, &memo).await.unwrap_err();
-        assert!(why.contains("is no node"), "{why}");
+        assert!(why.contains("is not a working Node.js binary"), "{why}");
     }
 }

@@ -75,7 +75,7 @@ impl Pins {
         };
         let stands = stands.map_err(|status| {
             NotHad::passing(format!(
-                "nobody says which `{name}` this run has: {}",
+                "cannot get this run's pinned digest of image `{name}` from the coordinator: {}",
                 status.message()
             ))
         })?;
@@ -98,7 +98,8 @@ impl Pins {
             return Ok(None);
         }
         let tree = stands.tree.parse();
-        let tree = tree.map_err(|error| Status::internal(format!("the pinned tree: {error}")))?;
+        let tree =
+            tree.map_err(|error| Status::internal(format!("invalid pinned tree digest: {error}")))?;
         Ok(Some(Commit { id: stands.commit, tree }))
     }
 }

@@ -25,14 +25,17 @@ pub struct ActionSource {
 /// Why a text is no [`ActionSource`]. None of it is said again: it may have a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionSourceError {
-    #[error("it has no `=`: want PATTERN=PLACE, as in `*=https://github.com/{{owner}}/{{repo}}`")]
+    #[error(
+        "missing `=`: expected PATTERN=PLACE, such as `*=https://github.com/{{owner}}/{{repo}}`"
+    )]
     NoPlace,
-    #[error("what stands before `=` is no pattern: want `*`, `OWNER/*` or `OWNER/REPO`")]
+    #[error("invalid pattern before `=`: expected `*`, `OWNER/*` or `OWNER/REPO`")]
     Pattern,
-    #[error("what stands behind `=` is no place: want a URL that git takes, or an absolute path")]
+    #[error("invalid location after `=`: expected a Git URL or an absolute path")]
     Place,
     #[error(
-        "a password wants `https://USER:PASSWORD@HOST`, with `%2F` for a `/` in it; in a path write `@` as `%40`"
+        "credentials must have the form `https://USER:PASSWORD@HOST`; write `/` in a password as \
+         `%2F`, and `@` in a path as `%40`"
     )]
     Credentials,
 }
@@ -169,15 +172,15 @@ mod tests {
     #[test]
     fn what_is_no_source_is_told_why() {
         for (text, want) in [
-            ("/srv/mirror", "has no `=`"),
-            ("actions=/srv/mirror", "is no pattern"),
-            ("a*/b=/srv", "is no pattern"),
-            ("*=mirror", "is no place"),
+            ("/srv/mirror", "missing `=`"),
+            ("actions=/srv/mirror", "invalid pattern"),
+            ("a*/b=/srv", "invalid pattern"),
+            ("*=mirror", "invalid location"),
             ("*=https://me:a/b@forge.example", "`%2F`"),
-            ("*=htps://me:b@forge.example", "a password wants"),
-            ("*=https://me:b/forge.example", "a password wants"),
-            ("*=me:b@forge.example", "a password wants"),
-            ("*=--upload-pack", "is no place"),
+            ("*=htps://me:b@forge.example", "credentials must have the form"),
+            ("*=https://me:b/forge.example", "credentials must have the form"),
+            ("*=me:b@forge.example", "credentials must have the form"),
+            ("*=--upload-pack", "invalid location"),
         ] {
             let error = text.parse::<ActionSource>().unwrap_err().to_string();
             assert!(error.contains(want), "{text}: {error}");

@@ -23,9 +23,12 @@ pub async fn fetch_workflow(
     commits: &Commits,
 ) -> Result<String, String> {
     let workflow: RemoteAction =
-        name.parse().map_err(|error| format!("`{name}` names no workflow: {error}"))?;
-    let place = sources::place_of(known, &workflow)
-        .ok_or_else(|| format!("nobody says where the repository of `{name}` is: say --actions"))?;
+        name.parse().map_err(|error| format!("invalid workflow reference `{name}`: {error}"))?;
+    let place = sources::place_of(known, &workflow).ok_or_else(|| {
+        format!(
+            "no source is configured for the repository of `{name}`; pass a matching `--actions`"
+        )
+    })?;
     let (place, RemoteAction { reference, path, .. }) = (Remote::new(&place), &workflow);
     let which = format!("{}/{}@{reference}", workflow.owner, workflow.repo).to_lowercase();
     let known = commits.lock().get(&which).cloned();

@@ -32,7 +32,7 @@ pub(super) async fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
     let variable = |name| env::var(name).ok().filter(|it| !it.is_empty());
     let project = optional("project")
         .or_else(|| variable("CLOUDSDK_CORE_PROJECT"))
-        .context("the input `project` is missing")?;
+        .context("the `project` input is required unless CLOUDSDK_CORE_PROJECT is set")?;
     let root = variable("CLOUDSDK_API_ENDPOINT_OVERRIDES_RUN")
         .unwrap_or_else(|| "https://run.googleapis.com".to_owned());
     let url = format!(
@@ -53,15 +53,15 @@ pub(super) async fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
         ["observe"] => service()?.observe().await,
         // A revision without traffic has no instances.
         ["finish"] => Ok(String::new()),
-        _ => bail!("want `shift`, `observe` or `finish`"),
+        _ => bail!("expected a subcommand: `shift`, `observe` or `finish`"),
     }
 }
 
 fn token() -> anyhow::Result<String> {
-    let out = Command::new("gcloud")
-        .args(["auth", "print-access-token"])
-        .output()
-        .context("want CLOUDSDK_AUTH_ACCESS_TOKEN, or `gcloud`")?;
+    let out = Command::new("gcloud").args(["auth", "print-access-token"]).output().context(
+        "cannot run `gcloud` to get an access token (install it, or set \
+         CLOUDSDK_AUTH_ACCESS_TOKEN)",
+    )?;
     ensure!(out.status.success(), "gcloud: {}", String::from_utf8_lossy(&out.stderr).trim());
     Ok(String::from_utf8_lossy(&out.stdout).trim().to_owned())
 }
@@ -100,14 +100,14 @@ impl Service<'_> {
                 let has_failed = is_failed && is_its && !self.it.is_return;
                 ensure!(
                     !has_failed && shares(&service, "trafficStatuses") == wanted,
-                    "Cloud Run did not take it: {}",
+                    "Cloud Run did not apply the change: {}",
                     text(&service["terminalCondition"]["message"])
                 );
                 return Ok(self.it.name_of(&self.it.new));
             }
             tokio::time::sleep(LOOK).await;
         }
-        bail!("Cloud Run has not finished the change")
+        bail!("timed out waiting for Cloud Run to apply the change")
     }
 
     /// The service as it is to be.
@@ -150,7 +150,8 @@ impl Service<'_> {
     async fn old(&self, service: &Value) -> anyhow::Result<String> {
         ensure!(
             !self.it.old.is_empty(),
-            "something always serves on Cloud Run: say `adopt: true` for the first rollout"
+            "a Cloud Run service always has a live revision; set `adopt: true` for the first \
+             rollout"
         );
         for revision in shares(service, "trafficStatuses").into_keys() {
             if self.digest_of(&revision).await? == self.it.old {

@@ -28,7 +28,7 @@ pub(super) fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
         ["shift"] => shift(it),
         ["observe"] => observe(it).map(|it| json!(it).to_string()),
         ["finish"] => finish(it),
-        _ => bail!("want `shift`, `observe` or `finish`"),
+        _ => bail!("expected a subcommand: `shift`, `observe` or `finish`"),
     }
 }
 
@@ -54,7 +54,8 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
     let route = input("route");
     ensure!(
         !route.is_empty() || it.weight.is_multiple_of(100),
-        "a Service has no weights: name a `route`"
+        "a Kubernetes Service cannot split traffic by weight; set `route` to the name of an \
+         HTTPRoute"
     );
     if !route.is_empty() {
         replace(it, (ROUTES, &route), &|route| weigh(it, route))?;
@@ -75,7 +76,7 @@ fn start(it: &Shift) -> anyhow::Result<()> {
         .flat_map(|it| items(&it["items"]).iter().chain([it]))
         .filter(|it| it["kind"] == "Deployment");
     let (Some(mut deployment), None) = (found.next().cloned(), found.next()) else {
-        bail!("`{file}` has to have one Deployment")
+        bail!("`{file}` must contain exactly one Deployment")
     };
     set_image(&mut deployment["spec"]["template"]["spec"]["containers"], &it.new_image)
         .with_context(|| format!("`{file}`"))?;
@@ -92,7 +93,7 @@ fn start(it: &Shift) -> anyhow::Result<()> {
         selector.find(|(label, value)| *label != VERSION && labels[label] != **value)
     {
         bail!(
-            "Service `{}` selects `{label}: {}`, which the pods of `{file}` lack",
+            "Service `{}` selects `{label}: {}`, but the pods in `{file}` do not have that label",
             it.service,
             text(value)
         );
@@ -130,7 +131,10 @@ fn weigh(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
             .cloned()
             .partition(|backend| version_of(it, backend).is_some());
         let Some(first) = own.first() else { continue };
-        ensure!(others.is_empty(), "a rule of the route shares its traffic with another service");
+        ensure!(
+            others.is_empty(),
+            "a rule of the HTTPRoute also sends traffic to another Service, which is not supported"
+        );
         let wanted = [(&it.new, it.weight), (&it.old, 100_u64.saturating_sub(it.weight))];
         // A rule without backends would not be found again.
         let wanted = wanted
@@ -147,7 +151,7 @@ fn weigh(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
         rule["backendRefs"] = wanted.map(backend).collect();
         changed += 1;
     }
-    ensure!(changed > 0, "no rule of the route leads to Service `{}`", it.service);
+    ensure!(changed > 0, "no rule of the HTTPRoute sends traffic to Service `{}`", it.service);
     Ok(())
 }
 
@@ -166,7 +170,8 @@ fn observe(it: &Shift) -> anyhow::Result<BTreeMap<String, f64>> {
         ensure!(
             !selector.is_empty()
                 && items(&get(&["pods", "--selector", &selector.join(",")])?["items"]).is_empty(),
-            "Service `{}` has no selector, or pods that no rollout made: begin with a Service of another name, and lead traffic there once it is live",
+            "Service `{}` has no selector, or selects pods that no rollout created; roll out to \
+             a Service with a different name, then send traffic to that Service once it is live",
             it.service
         );
     }
@@ -181,7 +186,11 @@ fn observe(it: &Shift) -> anyhow::Result<BTreeMap<String, f64>> {
             .map(|rule| items(&rule["backendRefs"]))
             .filter(|all| all.iter().any(|one| version_of(it, one).is_some())),
     );
-    ensure!(!rules.is_empty(), "no rule of the route leads to Service `{}`", it.service);
+    ensure!(
+        !rules.is_empty(),
+        "no rule of the HTTPRoute sends traffic to Service `{}`",
+        it.service
+    );
     let (all, mut weights) = (versions(it)?, BTreeMap::new());
     let weight = |backend: &Value| backend["weight"].as_f64().unwrap_or(1.0);
     for (backend, sum) in rules
@@ -272,7 +281,7 @@ fn replace(
 
 fn get(what: &[&str]) -> anyhow::Result<Value> {
     serde_json::from_str(&kubectl(&[&["get", "--output=json"], what].concat(), None)?)
-        .context("kubectl printed no JSON")
+        .context("the output of `kubectl get` is not valid JSON")
 }
 
 fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
@@ -284,9 +293,9 @@ fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command
-        .spawn()
-        .context("`kubectl` cannot be started: a step before has to install it, and sign in")?;
+    let mut child = command.spawn().context(
+        "cannot run `kubectl` (install it and log in to the cluster in an earlier step)",
+    )?;
     // If it does not listen, it says why.
     let _ =
         child.stdin.take().zip(given).map(|(mut to, it)| to.write_all(it.to_string().as_bytes()));

@@ -55,7 +55,11 @@ fn in_runtime(work: impl Future<Output = anyhow::Result<String>>) -> anyhow::Res
 impl Shift {
     fn read() -> anyhow::Result<Self> {
         let text = |name| env::var(name).unwrap_or_default();
-        let number = |name| text(name).parse().with_context(|| format!("{name} is no number"));
+        let number = |name| {
+            text(name)
+                .parse()
+                .with_context(|| format!("environment variable {name} must be a number"))
+        };
         let service = super::optional("service").unwrap_or_else(|| text("RELEASE"));
         let is_label = |it: &str| {
             (1..=50).contains(&it.len())
@@ -64,10 +68,11 @@ impl Shift {
         };
         ensure!(
             is_label(&service),
-            "`{service}` is no name of a service: say `service`, with up to 50 letters in lower case, digits and `-`"
+            "invalid service name `{service}`; set `service` to at most 50 lowercase letters, \
+             digits and hyphens"
         );
         let new_image = text("NEW_IMAGE");
-        ensure!(!new_image.is_empty(), "release `{}` is no image", text("RELEASE"));
+        ensure!(!new_image.is_empty(), "release `{}` is not a container image", text("RELEASE"));
         Ok(Self {
             service,
             new: text("NEW"),
@@ -92,7 +97,8 @@ impl Shift {
             .filter(|it| *it > self.number)
         {
             bail!(
-                "this is call {}, and call {last} has been there: if that was another farm's, remove the annotation `{NUMBER}`",
+                "traffic shift {} was superseded by the later shift {last}; if another farm made \
+                 that shift, remove the annotation `{NUMBER}`",
                 self.number
             );
         }
@@ -126,7 +132,7 @@ fn set_image(containers: &mut Value, image: &str) -> anyhow::Result<()> {
     let its = containers.as_array_mut().into_iter().flatten().filter(|it| is_alone || is_its(it));
     ensure!(
         its.map(|it| it["image"] = image.into()).count() > 0,
-        "none of its containers has an image of `{repository}`"
+        "no container uses an image from `{repository}`"
     );
     Ok(())
 }

@@ -43,7 +43,7 @@ pub(super) async fn main(words: &[&str]) -> anyhow::Result<String> {
                 .await
                 .map(|()| String::new())
         }
-        _ => bail!("want `has IMAGE` or `attach IMAGE ENVELOPE [SBOM…]`"),
+        _ => bail!("expected `has IMAGE` or `attach IMAGE ENVELOPE [SBOM…]`"),
     }
 }
 
@@ -58,8 +58,9 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
     let bytes = repository
         .manifest(digest)
         .await?
-        .with_context(|| format!("the registry does not have `{image}`"))?;
-    let of_image: Value = serde_json::from_slice(&bytes).context("its manifest is no JSON")?;
+        .with_context(|| format!("image `{image}` not found in the registry"))?;
+    let of_image: Value =
+        serde_json::from_slice(&bytes).context("the image manifest is not valid JSON")?;
     let kind = of_image["mediaType"].as_str().unwrap_or(if of_image["manifests"].is_array() {
         INDEX
     } else {
@@ -67,7 +68,7 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
     });
     let (subject, envelope) = (
         descriptor(kind, &bytes),
-        serde_json::from_slice::<Value>(envelope).context("the envelope is no JSON")?,
+        serde_json::from_slice::<Value>(envelope).context("the DSSE envelope is not valid JSON")?,
     );
     let key = text(&envelope["signatures"][0]["keyid"]);
     let mark = digest_of(format!("{key} {}", text(&envelope["payload"])).as_bytes());
@@ -113,10 +114,10 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
 
 impl Repository {
     async fn of(image: &str) -> anyhow::Result<(Self, &str)> {
-        let (name, digest) = image
-            .split_once('@')
-            .filter(|it| it.1.starts_with("sha256:"))
-            .with_context(|| format!("`{image}` has no digest"))?;
+        let (name, digest) =
+            image.split_once('@').filter(|it| it.1.starts_with("sha256:")).with_context(|| {
+                format!("image `{image}` has no digest; expected `REPOSITORY@sha256:…`")
+            })?;
         let (host, path) = name
             .split_once('/')
             .filter(|it| it.0.contains(['.', ':']) || it.0 == "localhost")
@@ -185,7 +186,7 @@ impl Repository {
         let Some(bytes) = self.manifest(tag).await? else { return Ok(Vec::new()) };
         Ok(items(
             &serde_json::from_slice::<Value>(&bytes)
-                .with_context(|| format!("`{tag}` is no manifest"))?[list],
+                .with_context(|| format!("the manifest for tag `{tag}` is not valid JSON"))?[list],
         )
         .to_vec())
     }
@@ -197,7 +198,7 @@ impl Repository {
             bytes
                 .as_ref()
                 .is_none_or(|it| !reference.starts_with("sha256:") || digest_of(it) == reference),
-            "the registry has other bytes under `{reference}`"
+            "the manifest that the registry returned does not match the digest `{reference}`"
         );
         Ok(bytes)
     }
@@ -266,11 +267,12 @@ impl Repository {
         let said = |name: &str| {
             challenge.split_once(&format!("{name}=\"")).and_then(|it| it.1.split('"').next())
         };
-        let mut realm: Url =
-            said("realm").context("the registry names nobody who gives tokens")?.parse()?;
+        let mut realm: Url = said("realm")
+            .context("the registry's authentication challenge has no `realm`")?
+            .parse()?;
         ensure!(
             realm.scheme() == "https" || self.url.scheme() == "http",
-            "the registry wants the password sent without TLS"
+            "refusing to log in: the registry's token endpoint does not use TLS"
         );
         realm.query_pairs_mut().extend_pairs(
             ["service", "scope"].into_iter().filter_map(|name| Some((name, said(name)?))),
@@ -278,7 +280,8 @@ impl Repository {
         let call = basic.into_iter().fold(request(Method::GET, realm.as_str())?, |call, it| {
             call.header("authorization", it)
         });
-        let given: Value = ask(call).await.context("`docker login` first")?;
+        let given: Value =
+            ask(call).await.context("cannot get a registry token (run `docker login` first)")?;
         Ok(given["token"]
             .as_str()
             .or(given["access_token"].as_str())

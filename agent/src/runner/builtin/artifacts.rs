@@ -45,8 +45,9 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
     let is_archive = switch(with, "archive", true)?;
     // One that is no archive has the name of its file.
     let name = if is_archive { name_of(with, "artifact")? } else { "artifact".to_owned() };
-    let paths = input(with, "path")
-        .ok_or_else(|| StepEnd::failure("upload-artifact: input `path` is missing"))?;
+    let paths = input(with, "path").ok_or_else(|| {
+        StepEnd::failure("upload-artifact: Input required and not supplied: path")
+    })?;
     let hidden = switch(with, "include-hidden-files", is_release(uses, &TAKE_HIDDEN))?;
     let overwrite = switch(with, "overwrite", false)?;
     check(with)?;
@@ -58,7 +59,8 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
         Chosen::parse(paths, hidden, seen, home.as_deref()).map_err(|error| failed(&error))?;
     // Until it is uploaded, whatever else needs room.
     let blobs = host.blobs.keeping_unsynced();
-    let store = blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?;
+    let store =
+        blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?;
     let workspace = state.workspace.clone();
     // The step may be over before its files are read.
     let stop = CancellationToken::new();
@@ -81,19 +83,21 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
     if taken.files == 0 {
         return no_files(with, &name, paths, output);
     }
-    let sum =
-        sum.transpose().map_err(|error| cache_end(&format!("artifact `{name}`: {error:#}")))?;
+    let sum = sum.transpose().map_err(|error| {
+        cache_end(&format!("cannot compute the digest of artifact `{name}`: {error:#}"))
+    })?;
     keep(state, host, (&name, &taken, overwrite), sum, output).await
 }
 
 /// Of a file that is uploaded as it is: attestations name it so.
 fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
-    let Entry::File(file) = entry else { anyhow::bail!("it is no file") };
+    let Entry::File(file) = entry else { anyhow::bail!("not a regular file") };
     if file.digest.size == 0 {
         return Ok(hex::encode(Sha256::digest([])));
     }
     let blob = store.open_blob(DigestFunction::Blake3, &file.digest)?;
-    let mut blob = blob.ok_or_else(|| anyhow::anyhow!("its file is gone"))?;
+    let mut blob =
+        blob.ok_or_else(|| anyhow::anyhow!("the file is missing from the agent's blob store"))?;
     Ok(hex::encode(steading_cas::hash_reader(DigestFunction::Sha256, &mut blob)?.hash))
 }
 
@@ -107,7 +111,9 @@ fn is_release(uses: &str, tags: &[&str]) -> bool {
 /// An input that is true or false. As for the original, one that is given is not empty.
 fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).is_some_and(|value| value.trim().is_empty()) {
-        true => Err(StepEnd::failure(format!("input `{name}` is empty, want true or false"))),
+        true => Err(StepEnd::failure(format!(
+            "invalid input `{name}`: expected `true` or `false`, found an empty string"
+        ))),
         false => flag(with, name, default),
     }
 }
@@ -115,9 +121,9 @@ fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
 /// What decides nothing here, and is refused there.
 fn check(with: &With) -> Result<(), StepEnd> {
     let is = |name: &str, good: &dyn Fn(&str) -> bool, want: &str| match with.get(name) {
-        Some(value) if !good(value.trim()) => {
-            Err(StepEnd::failure(format!("input `{name}` is `{value}`, want {want}")))
-        }
+        Some(value) if !good(value.trim()) => Err(StepEnd::failure(format!(
+            "invalid input `{name}`: expected {want}, found `{value}`"
+        ))),
         _ => Ok(()),
     };
     let is_number = |value: &str| value.is_empty() || value.parse::<u32>().is_ok();
@@ -126,19 +132,21 @@ fn check(with: &With) -> Result<(), StepEnd> {
     let is_known = |value: &str| matches!(value, "warn" | "error" | "ignore");
     is("retention-days", &is_number, "a number of days")?;
     is("compression-level", &is_level, "a number from 0 to 9")?;
-    is("if-no-files-found", &is_known, "warn, error or ignore")
+    is("if-no-files-found", &is_known, "`warn`, `error` or `ignore`")
 }
 
 /// The name that the artifact is to have.
 fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
     let name = with.get("name").map_or(usual, |name| name.trim());
     match name.chars().find(|&c| NAME_FORBIDDEN.contains(c)) {
-        Some(bad) => Err(StepEnd::failure(format!("the artifact's name `{name}` has a `{bad}`"))),
-        None if name.is_empty() => Err(StepEnd::failure("the artifact's `name` comes to nothing")),
+        Some(bad) => Err(StepEnd::failure(format!(
+            "invalid artifact name `{name}`: the character `{bad}` is not allowed"
+        ))),
+        None if name.is_empty() => Err(StepEnd::failure("invalid artifact name: `name` is empty")),
         // Each is put into a folder of its name.
-        None if matches!(name, "." | "..") => {
-            Err(StepEnd::failure(format!("an artifact cannot be called `{name}`")))
-        }
+        None if matches!(name, "." | "..") => Err(StepEnd::failure(format!(
+            "invalid artifact name `{name}`: `.` and `..` are not allowed"
+        ))),
         None => Ok(name.to_owned()),
     }
 }
@@ -170,7 +178,7 @@ async fn keep(
 ) -> Done {
     let artifact = record(state, host, (name, taken, overwrite)).await?;
     output.line(&format!(
-        "artifact `{name}`: {}, {} bytes",
+        "Uploaded artifact `{name}`: {}, {} bytes",
         super::files(taken.files),
         taken.bytes
     ));
@@ -227,14 +235,14 @@ async fn record(
         let put =
             Box::pin(forge.put(&host.blobs.keeping(), (name, taken), overwrite || is_again)).await;
         return put.map_err(|error| {
-            StepEnd::failure(format!("artifact `{name}` is not taken: {error:#}"))
+            StepEnd::failure(format!("cannot upload artifact `{name}`: {error:#}"))
         });
     }
     host.blobs
         .insisting()
         .upload_tree(&taken.root)
         .await
-        .map_err(|error| cache_end(&format!("artifact `{name}` cannot be stored: {error}")))?;
+        .map_err(|error| cache_end(&format!("cannot store artifact `{name}`: {error}")))?;
     let artifact = artifact_of(name, taken);
     let request = v1::RecordArtifactRequest {
         lease: Some(host.lease),
@@ -248,17 +256,20 @@ async fn record(
     {
         Ok(_) => Ok(artifact),
         Err(status) if status.code() == Code::AlreadyExists => Err(StepEnd::failure(format!(
-            "an artifact with the name `{name}` exists in this run already: give each its own \
-             name, as with `${{{{ strategy.job-index }}}}` in a matrix, or say `overwrite: true`"
+            "an artifact with the name `{name}` already exists in this run; use a unique name \
+             (in a matrix, add `${{{{ strategy.job-index }}}}`) or set `overwrite: true`"
         ))),
         Err(status) => {
-            Err(StepEnd::failure(format!("artifact `{name}` is not taken: {}", status.message())))
+            Err(StepEnd::failure(format!("cannot upload artifact `{name}`: {}", status.message())))
         }
     }
 }
 
 fn no_files(with: &With, name: &str, paths: &str, output: &mut StepOutput) -> Done {
-    let text = format!("no files match `{}`: artifact `{name}` is not made", paths.trim());
+    let text = format!(
+        "No files were found with the provided path: {}. Artifact `{name}` will not be uploaded.",
+        paths.trim()
+    );
     match input(with, "if-no-files-found").unwrap_or("warn") {
         "error" => return Err(StepEnd::failure(text)),
         "ignore" => output.line(&text),
@@ -275,8 +286,8 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         let other = input(with, name).filter(|other| this.get(own).is_none_or(|own| own != other));
         if other.is_some() && input(with, "github-token").is_some() {
             return Err(StepEnd::failure(format!(
-                "download-artifact with another `{name}` is not supported yet: only artifacts of \
-                 this run can be downloaded"
+                "download-artifact: a different `{name}` is not supported yet; only artifacts \
+                 from the current run can be downloaded"
             )));
         }
     }
@@ -284,13 +295,15 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
     let ids = input(with, "artifact-ids").map(|ids| ids.split(',').map(str::trim));
     let ids: Option<Vec<&str>> = ids.map(|ids| ids.filter(|id| !id.is_empty()).collect());
     if wanted.is_some() && ids.is_some() {
-        let why = "`name` and `artifact-ids` cannot be used together: say one of them";
+        let why = "Inputs 'name' and 'artifact-ids' cannot be used together. Please specify only \
+            one.";
         return Err(StepEnd::failure(why));
     }
     if let Some(id) = ids.iter().flatten().find(|id| !id.starts_with(|c: char| c.is_ascii_digit()))
     {
         return Err(StepEnd::failure(format!(
-            "`artifact-ids` has `{id}`, want numbers: a name goes into `name`"
+            "invalid artifact ID `{id}` in `artifact-ids`: expected a number; use `name` to \
+             download an artifact by name"
         )));
     }
     let as_archives = flag(with, "skip-decompress", false)?;
@@ -306,15 +319,17 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         (None, None, None) => (),
     }
     if let (Some(name), true) = (wanted.or(input(with, "artifact-ids")), found.is_empty()) {
-        return Err(StepEnd::failure(format!("this run has no artifact `{name}`")));
+        return Err(StepEnd::failure(format!("artifact `{name}` not found in this run")));
     }
     for id in ids.iter().flatten().filter(|id| found.iter().all(|it| number(it) != **id)) {
-        output.warning(&format!("this run has no artifact `{id}`: the others are downloaded"));
+        output.warning(&format!(
+            "artifact `{id}` not found in this run; downloading the other artifacts"
+        ));
     }
     if found.is_empty() {
-        let which = input(with, "pattern").map(|pattern| format!(" that matches `{pattern}`"));
+        let which = input(with, "pattern").map(|pattern| format!(" matching `{pattern}`"));
         let which = which.unwrap_or_default();
-        output.warning(&format!("this run has no artifact{which}: nothing is downloaded"));
+        output.warning(&format!("no artifacts{which} found in this run; nothing was downloaded"));
     }
     // Releases before 5 put only what was asked for by name into the folder itself.
     let is_old = is_release(uses, &["v1", "v2", "v3", "v4"]);
@@ -325,7 +340,11 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         let target = if flat { dest.clone() } else { dest.join(&artifact.name) };
         put(state, host, artifact, (target, as_archives)).await?;
         state.downloaded.extend(artifact.root_digest.parse::<Digest>());
-        output.line(&format!("artifact `{}`: {}", artifact.name, super::files(artifact.files)));
+        output.line(&format!(
+            "Downloaded artifact `{}`: {}",
+            artifact.name,
+            super::files(artifact.files)
+        ));
     }
     let mut end = StepEnd::success();
     end.outputs.push(("download-path".to_owned(), dest.to_string_lossy().into_owned()));
@@ -346,17 +365,15 @@ async fn matching(
 async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
     if let Some(forge) = AtForge::of(state) {
         let listed = Box::pin(forge.list()).await;
-        return listed
-            .map_err(|error| StepEnd::failure(format!("artifacts cannot be listed: {error}")));
+        return listed.map_err(|error| StepEnd::failure(format!("cannot list artifacts: {error}")));
     }
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let listed = host
         .agents
         .call(&request, async |mut client, request| client.list_run_artifacts(request).await)
         .await;
-    let failed = |status: tonic::Status| {
-        cache_end(&format!("artifacts cannot be listed: {}", status.message()))
-    };
+    let failed =
+        |status: tonic::Status| cache_end(&format!("cannot list artifacts: {}", status.message()));
     Ok(listed.map_err(failed)?.artifacts)
 }
 
@@ -368,7 +385,9 @@ async fn bring(
 ) -> Result<v1::Artifact, StepEnd> {
     let Some(forge) = AtForge::of(state) else { return Ok(it.clone()) };
     let brought = Box::pin(forge.bring(blobs, &it.name)).await;
-    brought.map_err(|error| StepEnd::failure(format!("artifact `{}`: {error:#}", it.name)))
+    brought.map_err(|error| {
+        StepEnd::failure(format!("cannot download artifact `{}`: {error:#}", it.name))
+    })
 }
 
 async fn put(
@@ -377,7 +396,8 @@ async fn put(
     artifact: &v1::Artifact,
     (target, as_archive): (PathBuf, bool),
 ) -> Result<(), StepEnd> {
-    let failed = |why: String| cache_end(&format!("artifact `{}`: {why}", artifact.name));
+    let failed =
+        |why: String| cache_end(&format!("cannot download artifact `{}`: {why}", artifact.name));
     let root: Digest = artifact.root_digest.parse().map_err(|error| failed(format!("{error}")))?;
     let blobs = host.blobs.keeping().insisting();
     let root = match as_archive {
@@ -391,11 +411,19 @@ async fn put(
         .workspace
         .make_folder(&target)
         .map_err(|error| not_opened("download-artifact", &target.to_string_lossy(), &error))?;
-    let store = host.blobs.local().cloned().ok_or_else(|| failed("no local store".to_owned()))?;
+    let store = host
+        .blobs
+        .local()
+        .cloned()
+        .ok_or_else(|| failed("this agent has no local blob store".to_owned()))?;
     let options = Materialize { owner: state.workspace.user(), ..Materialize::WRITABLE };
     let write = move || materialize_in(&store, &root, &folder, &options);
     state.blocking(write).await.map_err(|error| failed(error.to_string()))?.map_err(|error| {
-        StepEnd::failure(format!("artifact `{}`: {}", artifact.name, in_one_line(&error)))
+        StepEnd::failure(format!(
+            "cannot write the files of artifact `{}`: {}",
+            artifact.name,
+            in_one_line(&error)
+        ))
     })?;
     drop(tree);
     Ok(())
@@ -411,7 +439,8 @@ async fn packed(
     let archive = host.results.pack(blobs, root).await?;
     let (blobs, artifact, root) = (blobs.clone(), artifact.clone(), *root);
     let save = move || {
-        let store = blobs.local().ok_or_else(|| anyhow::anyhow!("no local store"))?;
+        let store =
+            blobs.local().ok_or_else(|| anyhow::anyhow!("this agent has no local blob store"))?;
         if artifact.files == 1 && load(store, &root)?.get(&artifact.name).is_some() {
             return Ok(root);
         }
@@ -441,7 +470,7 @@ fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
     StepEnd::failure(if leaves_workspace(error) {
         format!("{action}: `{folder}` is not inside the workspace")
     } else {
-        format!("{action}: `{folder}` cannot be opened: {error}")
+        format!("{action}: cannot open `{folder}`: {error}")
     })
 }
 

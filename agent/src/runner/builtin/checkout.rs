@@ -47,7 +47,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         let made = state.blocking(make).await.map_err(|error| config(&error.to_string()))?;
         made.map_err(|error| match leaves_workspace(&error) {
             true => leaves(&checkout.inside),
-            false => StepEnd::failure(format!("the folder cannot be made: {error}")),
+            false => StepEnd::failure(format!("cannot create the checkout directory: {error}")),
         })?;
         return Ok(end);
     }
@@ -96,16 +96,17 @@ async fn put(
     };
     let gone = |what: &str, error: steading_cas::BlobsError| {
         let why = steading_base::in_one_line(&error);
-        StepEnd::failed(FailureClass::Cache, format!("the source{what} cannot be had: {why}"))
+        StepEnd::failed(FailureClass::Cache, format!("cannot fetch the source {what}: {why}"))
     };
     let blobs = host.blobs.insisting();
-    let tree = blobs.fetch_tree(&source).await.map_err(|error| gone(" tree", error))?;
+    let tree = blobs.fetch_tree(&source).await.map_err(|error| gone("tree", error))?;
     let history = match &repository {
         Some(root) => Some(blobs.fetch_tree(root).await),
         None => None,
     };
-    let history = history.transpose().map_err(|error| gone("'s repository", error))?;
-    let store = host.blobs.local().cloned().ok_or_else(|| config("no local store"))?;
+    let history = history.transpose().map_err(|error| gone("repository", error))?;
+    let store =
+        host.blobs.local().cloned().ok_or_else(|| config("this agent has no local blob store"))?;
 
     let options = Materialize { owner: state.workspace.user(), ..Materialize::WRITABLE };
     let (workspace, owner) = (state.workspace.clone(), state.workspace.user());
@@ -160,7 +161,7 @@ async fn put(
             true => leaves(&checkout.inside),
             false => {
                 let is_missing = matches!(error.downcast_ref(), Some(TreeError::Missing(_)));
-                let why = format!("the source tree cannot be written: {error:#}");
+                let why = format!("cannot write the source tree: {error:#}");
                 StepEnd::failed(
                     if is_missing { FailureClass::Cache } else { FailureClass::User },
                     why,
@@ -172,16 +173,18 @@ async fn put(
     let (is_cut, laid) = (laid.is_some_and(|it| it.is_cut), laid.map(|it| it.depth));
     let git = match laid {
         Some(_) if is_cut => "with the history of a shallow clone".to_owned(),
-        Some(Depth { commits: 0, .. }) => "with all history".to_owned(),
-        Some(Depth { commits: 1, .. }) => "with its last commit".to_owned(),
-        Some(Depth { commits, .. }) => format!("with its last {commits} commits"),
-        None => "without a .git: the run came without a repository".to_owned(),
+        Some(Depth { commits: 0, .. }) => "with full history".to_owned(),
+        Some(Depth { commits: 1, .. }) => "with the latest commit".to_owned(),
+        Some(Depth { commits, .. }) => format!("with the latest {commits} commits"),
+        None => "without a `.git` directory because the run's source includes no Git repository"
+            .to_owned(),
     };
-    output.line(&format!("checked out {}, {git}", super::files(summary.files)));
+    output.line(&format!("Checked out {} {git}", super::files(summary.files)));
     if !lacking.is_empty() {
         output.warning(&format!(
-            "git fetches `{}`, without what was changed there: a submodule comes along with the run only where \
-             its history can be read, and the workflow's own file says `submodules`",
+            "fetching `{}` from the remote, without local changes: a submodule is included in \
+             the run's source only if its history is readable and the workflow file itself sets \
+             `submodules`",
             lacking.join("`, `")
         ));
     }
@@ -189,7 +192,8 @@ async fn put(
     // What an action asks for is not the workflow's to write.
     if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.within.is_none() {
         output.warning(&format!(
-            "the checkout has more history than `fetch-depth: {}`: write that as a number into the workflow's own file",
+            "the checkout has more history than `fetch-depth: {}` requests; set `fetch-depth` to \
+             a literal number in the workflow file itself",
             depth.commits
         ));
     }

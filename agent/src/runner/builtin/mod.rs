@@ -147,7 +147,10 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let name = name_of(uses);
     if let Some((_, known)) = INPUTS.iter().find(|(action, _)| *action == name) {
         for unknown in with.keys().filter(|input| !known.contains(&input.as_str())) {
-            let why = format!("`{name}` has no input {unknown}; it has: {}", known.join(", "));
+            let why = format!(
+                "Unexpected input(s) '{unknown}' for `{name}`, valid inputs are ['{}']",
+                known.join("', '")
+            );
             // A mistyped `check` would let anything go live.
             if name == "steading/rollout" {
                 return Err(StepEnd::failure(why));
@@ -177,8 +180,8 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
         _ => Err(StepEnd::failed(
             FailureClass::Config,
             format!(
-                "action `{uses}` is not supported yet: actions/checkout, actions/upload-artifact \
-                 and actions/download-artifact are; write what it does as `run:`"
+                "action `{uses}` is not supported yet (actions/checkout, actions/upload-artifact \
+                 and actions/download-artifact are); replace it with a `run:` step"
             ),
         )),
     }
@@ -221,8 +224,8 @@ fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> 
     match paths.find(|path| path.is_absolute() && !path.starts_with(inside)) {
         None => Ok(()),
         Some(path) => Err(StepEnd::failure(format!(
-            "`{}` is in the job's container, of which only the workspace and the home can be \
-             reached yet",
+            "cannot access `{}` in the job container: only the workspace and the home directory \
+             are supported so far",
             path.display()
         ))),
     }
@@ -283,9 +286,9 @@ fn flag(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
         None | Some("") => Ok(default),
         Some("true") => Ok(true),
         Some("false") => Ok(false),
-        Some(other) => {
-            Err(StepEnd::failure(format!("input `{name}` is `{other}`, want true or false")))
-        }
+        Some(other) => Err(StepEnd::failure(format!(
+            "invalid input `{name}`: expected `true` or `false`, found `{other}`"
+        ))),
     }
 }
 

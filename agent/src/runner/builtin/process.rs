@@ -74,7 +74,7 @@ impl Work<'_, '_, '_> {
         let end = match exit {
             Ok(exit) if exit.succeeded() => return Ok(String::from_utf8_lossy(&out).into_owned()),
             Ok(exit) if exit.timed_out => {
-                StepEnd::failure(format!("no end after {} s", timeout.as_secs()))
+                StepEnd::failure(format!("timed out after {}s", timeout.as_secs()))
             }
             Ok(exit) => end_of(exit, None),
             Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),

@@ -43,7 +43,8 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
         .and_then(|it| it);
     let (mut all, count) =
         read.map_err(|error| StepEnd::failure(format!("upload-sarif: `{name}`: {error}")))?;
-    output.line(&format!("`{name}` has {count} result(s); the first hundred are annotations"));
+    output
+        .line(&format!("`{name}` contains {count} result(s); up to 100 are shown as annotations"));
     all.sort_by_key(|it| LEVELS.iter().position(|level| *level == it.level));
     for mut it in all {
         state.name_from_source(&mut it);
@@ -72,18 +73,21 @@ fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usiz
         ),
     };
     if names.is_empty() {
-        return Err(io::Error::other("there is no `.sarif` file in it"));
+        return Err(io::Error::other("the directory contains no `.sarif` files"));
     }
     let (mut all, mut counts, mut left) = (Vec::new(), [0; 3], BYTES_MAX);
     for name in names {
         let mut json = String::new();
         left -= folder.file(&name)?.take(left).read_to_string(&mut json)? as u64;
         let wrong = |why: &dyn std::fmt::Display| {
-            io::Error::other(format!("{} is no SARIF of at most 64 MiB: {why}", name.display()))
+            io::Error::other(format!(
+                "{} is not valid SARIF, or the files exceed 64 MiB in total: {why}",
+                name.display()
+            ))
         };
         let log: Value = serde_json::from_str(json.trim_start_matches('\u{feff}'))
             .map_err(|error| wrong(&error))?;
-        for run in log["runs"].as_array().ok_or_else(|| wrong(&"it has no `runs`"))? {
+        for run in log["runs"].as_array().ok_or_else(|| wrong(&"missing `runs` array"))? {
             let tools = list(&run["tool"]["extensions"]).iter().chain([&run["tool"]["driver"]]);
             let rules: BTreeMap<&str, &Value> = tools
                 .flat_map(|it| list(&it["rules"]))

@@ -34,7 +34,8 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     let wrong = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
     if state.spec.hired.is_some() {
         return Err(wrong(
-            "its legs have to be of one run of the farm, and a forge's jobs are not",
+            "not supported in jobs from a runner bridge, because all matrix jobs must belong to \
+             the same Steading run",
         ));
     }
     let number = |name: &str, usual: u64| match input(with, name) {
@@ -49,13 +50,18 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         .zip(number("total", 1))
         .filter(|(index, total)| index < total && *total <= LEGS_MAX)
         .ok_or_else(|| {
-            wrong(&format!("want `total` up to {LEGS_MAX}, and `index` from 0 and below it"))
+            wrong(&format!(
+                "`total` must be between 1 and {LEGS_MAX}, and `index` between 0 and `total` - 1"
+            ))
         })?;
     if let Some(legs) = state.spec.contexts["strategy"]["job-total"]
         .as_f64()
         .filter(|it| (2.0..total as f64).contains(it))
     {
-        output.warning(&format!("`total` is {total}, and the matrix has {legs} legs: unless other jobs take the rest, some tests never run"));
+        output.warning(&format!(
+            "`total` is {total}, but the matrix has only {legs} jobs; some tests will not run \
+             unless other jobs run the remaining shards"
+        ));
     }
     let lines = |name| {
         input(with, name).unwrap_or_default().lines().map(str::trim).filter(|it| !it.is_empty())
@@ -75,7 +81,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     }
     if !(1..=ITEMS_MAX).contains(&items.len()) {
         return Err(wrong(&format!(
-            "`files` and `names` come to {} tests, want 1 to {ITEMS_MAX}",
+            "`files` and `names` select {} tests; expected 1 to {ITEMS_MAX}",
             items.len()
         )));
     }
@@ -87,7 +93,12 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     })?;
     let own: Vec<&str> =
         items.iter().zip(legs).filter(|it| it.1 == index).map(|it| it.0.as_str()).collect();
-    output.line(&format!("leg {} of {total} has {} of {}", index + 1, own.len(), items.len()));
+    output.line(&format!(
+        "Shard {} of {total} runs {} of {} tests",
+        index + 1,
+        own.len(),
+        items.len()
+    ));
     let mut end = StepEnd::success();
     end.outputs.extend([("tests".to_owned(), own.join(" ")), ("lines".to_owned(), own.join("\n"))]);
     Ok(end)
@@ -99,7 +110,10 @@ pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<Strin
     while let Some(folder) = folders.pop() {
         let entries = root.beneath(format!("./{folder}").as_ref())?.entries()?;
         seen += entries.len();
-        anyhow::ensure!(seen <= ENTRIES_MAX, "that leads to more than {ENTRIES_MAX} names");
+        anyhow::ensure!(
+            seen <= ENTRIES_MAX,
+            "the file search visited more than {ENTRIES_MAX} directory entries"
+        );
         for (name, kind) in entries {
             let path = format!("{folder}{}", name.to_string_lossy());
             match kind {
@@ -124,7 +138,7 @@ async fn standing(
     output: &mut StepOutput,
 ) -> anyhow::Result<Vec<usize>> {
     let blobs = host.blobs.keeping().insisting();
-    let store = blobs.local().cloned().context("no local store")?;
+    let store = blobs.local().cloned().context("this agent has no local blob store")?;
     let list = digest_of(DigestFunction::Blake3, items.join("\n").as_bytes()).hash_hex();
     let (pins, name) = (
         Pins { agents: host.agents.clone(), lease: host.lease },
@@ -134,7 +148,10 @@ async fn standing(
         Some(root) => root,
         None => {
             let (legs, timed) = deal(items, &recorded(host).await, total);
-            output.line(&format!("earlier runs have times for {timed} of {}", items.len()));
+            output.line(&format!(
+                "Found timings from earlier runs for {timed} of {} tests",
+                items.len()
+            ));
             // By its file's name a deal tells of which list it is.
             let (store, list) = (store.clone(), list.clone());
             let file = blobs.put(serde_json::to_vec(&legs)?.into()).await?;
@@ -142,23 +159,30 @@ async fn standing(
             blobs.upload_tree(&root).await?;
             pins.tree(&name, Some(root))
                 .await?
-                .context("the coordinators are too old to keep a deal")?
+                .context("the coordinators do not support test splitting; upgrade them")?
         }
     };
     let job =
         format!("{}{}", state.spec.key, state.spec.callers.as_ref().map_or("", |it| &it.jobs));
     if pins.tree(&format!("steading/split {total} of {job}"), Some(root)).await? != Some(root) {
-        output.warning("another leg of this job has dealt other tests: unless that is meant, some run twice and some never");
+        output.warning(
+            "another job in this matrix split a different list of tests; unless that is \
+             intended, some tests will run twice and others will not run",
+        );
     }
-    let _here =
-        blobs.fetch_tree(&root).await.context("the deal of this run is lost: begin a new run")?;
+    let _here = blobs
+        .fetch_tree(&root)
+        .await
+        .context("cannot fetch this run's test split (start a new run)")?;
     let folder = state.blocking(move || tree::load(&store, &root)).await??;
-    let Some(Entry::File(file)) = folder.get(&list) else { anyhow::bail!("that is no deal") };
+    let Some(Entry::File(file)) = folder.get(&list) else {
+        anyhow::bail!("the stored test split is invalid")
+    };
     let legs: Vec<usize> =
         serde_json::from_slice(&blobs.get(&file.digest).await?.unwrap_or_default())?;
     anyhow::ensure!(
         legs.len() == items.len() && legs.iter().all(|leg| *leg < total),
-        "that is no deal of these tests"
+        "the stored test split does not match the list of tests"
     );
     Ok(legs)
 }

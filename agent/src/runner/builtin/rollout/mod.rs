@@ -143,15 +143,16 @@ impl Rollout<'_, '_, '_> {
         if let Some(serves) = self.observe().await?.filter(|it| *it != known) {
             if !self.plan.adopt || serves.0.len() > 1 {
                 let hint = if serves.0.len() > 1 {
-                    "let one of them serve alone"
+                    "send all traffic to a single release first"
                 } else {
-                    "`adopt: true` takes that for what a return goes to"
+                    "set `adopt: true` to use the live release as the rollback target"
                 };
                 return Err(Halt::Failed(format!(
-                    "{serves} serves, and the farm knows of {known}: {hint}"
+                    "the observed traffic ({serves}) differs from the farm's record ({known}); \
+                     {hint}"
                 )));
             }
-            self.line(&format!("adopted: {serves}"));
+            self.line(&format!("adopted as the rollback target: {serves}"));
             (self.at.old, self.at.old_handle) =
                 (serves.0.into_keys().next().unwrap_or_default(), String::new());
             return Ok(());
@@ -166,14 +167,16 @@ impl Rollout<'_, '_, '_> {
         match self.start(own(&[REGISTRY, "has", &image]), OBSERVE_MAX, true).await {
             Ok(said) if said.trim() == "no" => {
                 return Err(Halt::Failed(format!(
-                    "no return could pull `{image}`: push it again, or say `returns: false`"
+                    "the rollback image `{image}` is no longer in the registry; push it again, \
+                     or set `returns: false`"
                 )));
             }
             // The platform may have a login that the job lacks.
-            Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => self
-                .work
-                .output
-                .warning(&format!("nobody can tell whether `{image}` can still be pulled")),
+            Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => {
+                self.work.output.warning(&format!(
+                    "cannot verify that the rollback image `{image}` is still in the registry"
+                ));
+            }
             other => drop(other?),
         }
         Ok(())
@@ -182,7 +185,8 @@ impl Rollout<'_, '_, '_> {
     async fn shift(&mut self, time: Duration) -> Result<(), Halt> {
         let (began, script) = (Instant::now(), self.plan.shift.clone());
         self.shifts += 1;
-        self.line(&format!("{} {}", self.word(), self.wanted()));
+        let verb = if self.at.phase() == Phase::Returning { "rolling back" } else { "shifting" };
+        self.line(&format!("{verb} traffic: {}", self.wanted()));
         let said = self.script("shift", &script, time, false).await?;
         let handle = said
             .lines()
@@ -205,7 +209,10 @@ impl Rollout<'_, '_, '_> {
             match self.observe().await {
                 Ok(serves) if serves.as_ref().is_none_or(|it| *it == wanted) => return Ok(()),
                 Ok(Some(serves)) if is_last => {
-                    return Err(Halt::Failed(format!("{serves} serves, and {wanted} was set")));
+                    return Err(Halt::Failed(format!(
+                        "the observed traffic ({serves}) differs from the requested traffic \
+                         ({wanted})"
+                    )));
                 }
                 Err(halt) if is_last || matches!(halt, Halt::Over(_)) => return Err(halt),
                 Ok(_) | Err(_) => self.rest(Instant::now() + PAUSE.min(self.plan.every)).await?,
@@ -219,16 +226,16 @@ impl Rollout<'_, '_, '_> {
             return self.rest(Instant::now() + time).await;
         };
         let count = time.as_millis().div_ceil(every.as_millis()) + 1;
-        self.line(&format!("{} it with {count} probes", self.word()));
+        self.line(&format!("{} the release with {count} probe(s)", self.word()));
         for probe in 1.. {
             let next = Instant::now() + every;
             let failure = match self.script("check", &script, PROBE_MAX.max(every), true).await {
                 Err(Halt::Failed(why)) if !self.cancel.is_cancelled() => Some(why),
                 other => other.map(|_| None)?,
             };
-            failure.iter().for_each(|why| self.line(&format!("probe {probe}: {why}")));
+            failure.iter().for_each(|why| self.line(&format!("probe {probe} failed: {why}")));
             if let Some(why) = self.probes.note(failure.is_some()) {
-                return Err(Halt::Failed(format!("{why} at {}%", self.at.weight)));
+                return Err(Halt::Failed(format!("{why} at {}% of traffic", self.at.weight)));
             }
             if probe >= count && failure.is_none() {
                 break;
@@ -245,7 +252,7 @@ impl Rollout<'_, '_, '_> {
             return self.end(Phase::Stopped).await;
         }
         if !self.plan.returns {
-            self.at.why.push_str("; it says `returns: false`, and holds");
+            self.at.why.push_str("; not rolled back because `returns: false` is set");
             return self.end(Phase::Stuck).await;
         }
         self.at.weight = 0;
@@ -269,13 +276,13 @@ impl Rollout<'_, '_, '_> {
         for tries in 1..=RETURN_TRIES {
             let Err(halt) = self.shift(SHIFT_MAX).await else { return Ok(true) };
             let Halt::Failed(why) = halt else { return Err(halt) };
-            self.line(&format!("try {tries} of {RETURN_TRIES}: {why}"));
+            self.line(&format!("attempt {tries} of {RETURN_TRIES} failed: {why}"));
             if tries < RETURN_TRIES {
                 self.rest(Instant::now() + PAUSE.min(self.plan.every)).await?;
             } else {
                 let why = self.work.state.secrets.mask(&why);
                 self.at.why = format!(
-                    "{}; the way back failed: {}",
+                    "{}; the rollback failed: {}",
                     self.at.why,
                     head(&why, OUTCOME_MESSAGE_BYTES_MAX)
                 )
@@ -306,10 +313,19 @@ impl Rollout<'_, '_, '_> {
     fn verdict(&mut self) -> Halt {
         if self.at.phase() == Phase::Stuck {
             let v1::Rollout { by_hand, request, .. } = self.at.clone();
-            (!by_hand.is_empty()).then(|| self.line(&format!("by hand: {by_hand}")));
-            self.line(&format!("then say what serves: `stead environment settle request-{request} --serves old` (or `new`), with the run's `--project`"));
+            (!by_hand.is_empty())
+                .then(|| self.line(&format!("to shift traffic manually, run: {by_hand}")));
+            self.line(&format!(
+                "then record which release is live: run \
+                 `stead environment settle request-{request} --serves old` (or `--serves new`) \
+                 with this run's `--project`"
+            ));
         }
-        Halt::Failed(format!("{}: {}", self.word(), self.at.why))
+        let outcome = match self.at.phase() {
+            Phase::Returned => "rolled back".to_owned(),
+            _ => self.word(),
+        };
+        Halt::Failed(format!("{outcome}: {}", self.at.why))
     }
 
     /// From now on it is in this phase. Resolves when that is written down, and borrows nothing.
@@ -357,7 +373,7 @@ impl Rollout<'_, '_, '_> {
         if self.work.state.stop.is_cancelled() {
             left()
         } else {
-            Halt::Failed("it was cancelled, or its time was over".to_owned())
+            Halt::Failed("the rollout was cancelled or timed out".to_owned())
         }
     }
 
@@ -434,6 +450,6 @@ fn left() -> Halt {
     let class = Some(FailureClass::AgentLost);
     Halt::Over(Box::new(StepEnd {
         class,
-        ..StepEnd::new(Conclusion::Cancelled, "another attempt goes on with the rollout")
+        ..StepEnd::new(Conclusion::Cancelled, "another attempt will continue the rollout")
     }))
 }

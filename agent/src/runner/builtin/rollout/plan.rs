@@ -59,16 +59,25 @@ impl Plan {
                 && it.is_sorted_by(|one, next| one < next)
                 && it.last() == Some(&100)
         });
-        let steps =
-            steps.ok_or_else(|| wrong("`steps` are per cent that rise to 100, as `10 50 100`"))?;
+        let steps = steps.ok_or_else(|| {
+            wrong(
+                "invalid `steps`: expected increasing percentages that end at 100, such as \
+                 `10 50 100`",
+            )
+        })?;
         let ready = match input(with, "shift").ok_or_else(|| {
-            wrong("`shift` is missing: a script, `steading/kubernetes` or `steading/cloud-run`")
+            wrong(
+                "`shift` is required: set it to a script, `steading/kubernetes` or \
+                 `steading/cloud-run`",
+            )
         })? {
             "steading/kubernetes"
                 if input(with, "route").is_none() && steps.iter().any(|it| it % 100 > 0) =>
             {
                 return Err(wrong(
-                    "a Service has no weights, and counting pods gives others than were asked for: say `steps: 0 100`, or name a `route`",
+                    "a Kubernetes Service cannot split traffic by weight, and pod counts only \
+                     approximate a split; set `steps: 0 100`, or set `route` to the name of an \
+                     HTTPRoute",
                 ));
             }
             "steading/kubernetes" => Some(KUBERNETES),
@@ -86,7 +95,10 @@ impl Plan {
             };
             let said = input(with, name).map_or(Some(usual), read).filter(|it| *it <= DURATION_MAX);
             said.ok_or_else(|| {
-                wrong(&format!("`{name}` is a time of up to 7 days: `500ms`, `30s`, `10m`"))
+                wrong(&format!(
+                    "invalid `{name}`: expected a duration of at most 7 days, such as `500ms`, \
+                     `30s` or `10m`"
+                ))
             })
         };
         let minute = Duration::from_secs(60);
@@ -155,7 +167,7 @@ impl Weights {
         });
         let mut weights = BTreeMap::new();
         for (name, it) in all
-            .ok_or("it printed no object like {\"sha256:…\": 100}")?
+            .ok_or("invalid output: expected a JSON object like {\"sha256:…\": 100}")?
             .into_iter()
             .filter(|it| it.1 > 0.0)
         {
@@ -170,7 +182,7 @@ impl std::fmt::Display for Weights {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let all =
             Vec::from_iter(self.0.iter().take(3).map(|(name, it)| format!("{name:.19} at {it}%")));
-        f.write_str(&if all.is_empty() { "nothing".to_owned() } else { all.join(", ") })
+        f.write_str(&if all.is_empty() { "none".to_owned() } else { all.join(", ") })
     }
 }
 
@@ -198,7 +210,7 @@ mod tests {
     #[test]
     fn what_serves_is_read_as_scripts_print_it() {
         for (said, want) in [
-            ("{}", Some("nothing")),
+            ("{}", Some("none")),
             (
                 "a warning\n{\"r/web@sha256:a\": 90.0, \"sha256:b\": 10, \"sha256:c\": 0}\n",
                 Some("sha256:a at 90%, sha256:b at 10%"),

@@ -55,7 +55,7 @@ impl Rollout<'_, '_, '_> {
             line
         } else {
             format!(
-                "the step's `shift`, with WEIGHT={} OLD={} NEW={}",
+                "the step's `shift` script with WEIGHT={} OLD={} NEW={}",
                 self.at.weight, self.at.old, self.at.new
             )
         }
