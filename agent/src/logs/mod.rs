@@ -18,7 +18,7 @@ use tokio::sync::watch;
 pub use ship::ship;
 
 /// What stands at the end of a log that was cut.
-const CUT_NOTICE: &[u8] = b"\n[steading] the log is longer than 256 MiB: the rest is dropped\n";
+const CUT_NOTICE: &[u8] = b"\n[steading] log truncated: it exceeds the limit of 256 MiB\n";
 
 /// The logs of one attempt, one stream per step. Cloned freely.
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ impl JobLogs {
             let mut streams = self.shared.streams.lock();
             let state = streams.entry(stream).or_default();
             if state.gap == 0 {
-                tracing::warn!(stream, %error, "log cannot be written");
+                tracing::warn!(stream, %error, "cannot write job log");
             }
             state.gap += bytes.len() as u64;
             state.lost += bytes.len() as u64;
@@ -106,7 +106,8 @@ impl JobLogs {
         let step = *streams.iter().find(|(_, it)| it.lost > 0)?.0;
         let bytes: u64 = streams.values().map(|it| it.lost).sum();
         let message = format!(
-            "{bytes} bytes of the log are lost: the agent could not write them, as on a full disk"
+            "{bytes} bytes of log output were lost because the agent could not write them; its \
+             disk may be full"
         );
         Some(Annotation { level: "warning".to_owned(), message, step, ..Annotation::default() })
     }
@@ -122,7 +123,7 @@ impl JobLogs {
         for stream in self.lengths().into_keys() {
             let emptied = OpenOptions::new().write(true).truncate(true).open(self.path(stream));
             if let Err(error) = emptied {
-                tracing::debug!(stream, %error, "log is not emptied");
+                tracing::debug!(stream, %error, "cannot truncate job log file");
             }
         }
     }
@@ -146,7 +147,8 @@ impl JobLogs {
         }
         let behind_gap = (state.gap > 0).then(|| {
             let notice = format!(
-                "\n[steading] {} bytes are lost here: the agent could not write them\n",
+                "\n[steading] {} bytes of output are missing here: the agent could not write \
+                 them\n",
                 state.gap
             );
             [notice.as_bytes(), bytes].concat()
@@ -213,9 +215,9 @@ mod tests {
         ["one\n", "two\n"].iter().for_each(|line| logs.append(2, line.as_bytes()));
         fs::remove_file(folder).unwrap();
         ["three\n", "four\n"].iter().for_each(|line| logs.append(2, line.as_bytes()));
-        let want =
-            "\n[steading] 8 bytes are lost here: the agent could not write them\nthree\nfour\n";
+        let want = "\n[steading] 8 bytes of output are missing here: the agent could not \
+                    write them\nthree\nfour\n";
         assert_eq!(fs::read_to_string(logs.path(2)).unwrap(), want);
-        assert!(logs.loss().unwrap().message.starts_with("8 bytes of the log are lost"));
+        assert!(logs.loss().unwrap().message.starts_with("8 bytes of log output were lost"));
     }
 }

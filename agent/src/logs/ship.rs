@@ -66,10 +66,10 @@ pub async fn ship(
         match shipped {
             Ok(()) => return true,
             Err(status) if status.code() == Code::FailedPrecondition => {
-                tracing::debug!(%status, "log is not taken: the lease is not held");
+                tracing::debug!(%status, "job log upload stopped: the lease is no longer held");
                 return false;
             }
-            Err(status) => tracing::debug!(%status, "log stream broke"),
+            Err(status) => tracing::debug!(%status, "job log upload was interrupted"),
         }
         if stop.run_until_cancelled(retry.wait()).await.is_none() {
             return false;
@@ -98,14 +98,14 @@ async fn ship_once(
         tokio::select! {
             ack = acks.message() => match ack? {
                 Some(ack) if ack.refused => {
-                    return Err(Status::failed_precondition("the lease is not held"));
+                    return Err(Status::failed_precondition("the lease is no longer held"));
                 }
                 Some(ack) => position.acknowledged(&ack),
                 None => return Err(Status::unavailable("the coordinator closed the log stream")),
             },
             _ = changes.changed() => (),
             () = agents.cluster().left(&place.endpoint) => {
-                return Err(Status::unavailable("another coordinator leads"));
+                return Err(Status::unavailable("the leader changed"));
             }
         }
     }
@@ -126,7 +126,9 @@ impl Position {
             let mut data = vec![0; len];
             File::open(logs.path(stream))
                 .and_then(|file| file.read_exact_at(&mut data, offset))
-                .map_err(|error| Status::failed_precondition(format!("log is gone: {error}")))?;
+                .map_err(|error| {
+                    Status::failed_precondition(format!("cannot read job log file: {error}"))
+                })?;
             let append = v1::LogAppend {
                 lease: Some(*lease),
                 stream,

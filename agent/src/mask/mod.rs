@@ -31,7 +31,8 @@ const ADDED_TO_BYTES_MAX: usize = 2 << 20;
 /// A job masks more than it may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a job may mask {ADDED_MAX} values, with {} KiB in all their encodings (some 35 KiB of keys), so the rest of its log is withheld",
+    "too many masked values, so the rest of the log is withheld (limit per job: {ADDED_MAX} \
+     values, or {} KiB across all encodings, which is about 35 KiB of keys)",
     ADDED_TO_BYTES_MAX >> 10
 )]
 pub(crate) struct TooManyMasks;

@@ -51,7 +51,7 @@ impl Refusal {
     }
 
     pub(super) fn unreadable(error: impl std::fmt::Display) -> Self {
-        Self::invalid(&format!("it is unreadable: {error}"))
+        Self::invalid(&format!("cannot parse the request body: {error}"))
     }
 
     /// Worth another try.
@@ -87,7 +87,8 @@ pub(super) async fn on_disk<T: Send + 'static, E: std::fmt::Display + Send + 'st
 
 pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal> {
     let found = job.uploads.lock().get(&number).cloned();
-    found.ok_or_else(|| Refusal::not_found("this upload is over, or never began"))
+    found
+        .ok_or_else(|| Refusal::not_found("upload not found: it has finished or was never started"))
 }
 
 /// What the client calls us.
@@ -117,9 +118,12 @@ fn within(query: &str, name: &str) -> Option<String> {
 pub(super) async fn whole(request: Request<Incoming>) -> Result<Bytes, Refusal> {
     let body = steading_cas::read_whole(request.into_body(), REQUEST_BYTES_MAX);
     let body = tokio::time::timeout(IDLE_MAX, body).await;
-    let body = body.map_err(|_| Refusal::invalid("it did not end within a minute"))?;
+    let body =
+        body.map_err(|_| Refusal::invalid("timed out after 60s while reading the request body"))?;
     body.map(Bytes::from).ok_or_else(|| {
-        Refusal::invalid(&format!("it broke off, or has more than {REQUEST_BYTES_MAX} bytes"))
+        Refusal::invalid(&format!(
+            "the request body is incomplete or exceeds {REQUEST_BYTES_MAX} bytes"
+        ))
     })
 }
 
@@ -157,17 +161,19 @@ pub(super) async fn take(
     request: Request<Incoming>,
 ) -> Result<(), Refusal> {
     if id.len() > BLOCK_ID_BYTES_MAX {
-        let message = format!("a block's id has {} bytes, want {BLOCK_ID_BYTES_MAX}", id.len());
+        let message =
+            format!("the block ID is {} bytes long; the limit is {BLOCK_ID_BYTES_MAX}", id.len());
         return Err(Refusal::invalid(&message));
     }
     let length = request.body().size_hint().exact().or(length);
-    let length = length.ok_or_else(|| Refusal::invalid("`Content-Length` is missing"))?;
+    let length = length.ok_or_else(|| Refusal::invalid("missing `Content-Length` header"))?;
     let mut block = upload.begin(length).map_err(|error| Refusal::invalid(&error.to_string()))?;
     let mut body = request.into_body().into_data_stream();
     let mut piece = Vec::with_capacity(PIECE_BYTES.min(length as usize));
     loop {
         let next = tokio::time::timeout(IDLE_MAX, body.next()).await;
-        let next = next.map_err(|_| Refusal::unavailable("nothing came for a minute"))?;
+        let next =
+            next.map_err(|_| Refusal::unavailable("upload timed out: no data received for 60s"))?;
         let next = next.transpose().map_err(Refusal::unavailable)?;
         let is_last = next.is_none();
         piece.extend_from_slice(&next.unwrap_or_default());

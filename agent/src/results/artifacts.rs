@@ -48,14 +48,16 @@ pub(super) async fn to(
     let asked: Value =
         serde_json::from_slice(&whole(request).await?).map_err(Refusal::unreadable)?;
     let text = |name: &str| asked[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    let named = || text("name").ok_or_else(|| Refusal::invalid("`name` is missing"));
+    let named = || text("name").ok_or_else(|| Refusal::invalid("missing field `name`"));
     let told = match method {
         "CreateArtifact" => {
             let kind = text("mime_type").unwrap_or_else(|| ARCHIVE.to_owned());
             let name = named()?;
             let is_it = |known: &(String, String)| known.0 == name && known.1.starts_with(KIND);
             if job.uploads.lock().values().any(|upload| is_it(&upload.name)) {
-                return Err(Refusal::taken(&format!("`{name}` is being uploaded by this job")));
+                return Err(Refusal::taken(&format!(
+                    "this job is already uploading artifact `{name}`"
+                )));
             }
             let number = results.open(job, (name, format!("{KIND}{kind}"))).await?;
             json!({"ok": true, "signed_upload_url": url(&format!("blobs/{number}"))})
@@ -98,7 +100,7 @@ pub(super) async fn to(
             results.record(job, &artifact.name, &nothing, true).await?;
             json!({"ok": true, "artifact_id": id_of(&artifact).to_string()})
         }
-        _ => return Err(Refusal::not_found(&format!("`{method}` is not served here"))),
+        _ => return Err(Refusal::not_found(&format!("method `{method}` is not supported"))),
     };
     Ok(answer(StatusCode::OK, &told))
 }
@@ -115,7 +117,7 @@ impl Results {
 
     async fn artifact(&self, job: &Job, name: &str) -> Result<v1::Artifact, Refusal> {
         let found = self.artifacts(job).await?.into_iter().find(|one| one.name == name);
-        found.ok_or_else(|| Refusal::not_found(&format!("this run has no artifact `{name}`")))
+        found.ok_or_else(|| Refusal::not_found(&format!("artifact `{name}` not found in this run")))
     }
 
     /// Keeps the newest whole upload of this name. Returns the artifact's id as a key.
@@ -127,7 +129,9 @@ impl Results {
             // It asks again, because it did not wait for the answer.
             let is_it = |_, saved: &(String, String)| saved.0 == name && saved.1.starts_with(KIND);
             if job.saved(is_it).is_none() {
-                return Err(Refusal::invalid(&format!("nothing was uploaded as `{name}`")));
+                return Err(Refusal::invalid(&format!(
+                    "no completed upload found for artifact `{name}`"
+                )));
             }
             let id = id_of(&self.artifact(job, name).await?);
             return Ok(Found { key: id.to_string(), path: String::new() });
@@ -141,12 +145,21 @@ impl Results {
         let take = move || match is_archive {
             true => {
                 let archive = store.open_blob(DigestFunction::Blake3, &content)?;
-                zipped::unpack(&store, archive.ok_or_else(|| anyhow::anyhow!("it is gone"))?)
+                zipped::unpack(
+                    &store,
+                    archive.ok_or_else(|| {
+                        anyhow::anyhow!(
+                            "the uploaded archive is missing from the agent's blob store"
+                        )
+                    })?,
+                )
             }
             false => zipped::one_file(&store, &called, content),
         };
         let taken = blocking(take).await.map_err(Refusal::unavailable)?;
-        let taken = taken.map_err(|error| Refusal::invalid(&format!("`{name}`: {error:#}")))?;
+        let taken = taken.map_err(|error| {
+            Refusal::invalid(&format!("cannot store artifact `{name}`: {error:#}"))
+        })?;
         blobs.insisting().upload_tree(&taken.root).await.map_err(Refusal::unavailable)?;
         let kept = self.record(job, name, &taken, false).await?;
         job.note_saved(number, &upload);
@@ -172,7 +185,7 @@ impl Results {
         match record.await {
             Ok(_) => Ok(artifact),
             Err(status) if status.code() == Code::AlreadyExists => Err(Refusal::taken(&format!(
-                "an artifact with the name `{name}` exists in this run already"
+                "an artifact with the name `{name}` already exists in this run"
             ))),
             Err(status) if status.code() == Code::InvalidArgument => {
                 Err(Refusal::invalid(status.message()))
@@ -204,7 +217,10 @@ impl Results {
     /// An archive of the files of this tree, in the local store, where `blobs` keeps it.
     pub(crate) async fn pack(&self, blobs: &Blobs, root: &Digest) -> anyhow::Result<Digest> {
         let _tree = blobs.fetch_tree(root).await?;
-        let store = blobs.local().cloned().ok_or_else(|| anyhow::anyhow!("no local store"))?;
+        let store = blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| anyhow::anyhow!("this agent has no local blob store"))?;
         let (root, scratch) = (*root, self.0.scratch.clone());
         // Each takes as much of the disk as it has files.
         let _place = self.0.packing.lock().await;

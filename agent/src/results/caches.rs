@@ -86,7 +86,7 @@ impl Results {
             ..Default::default()
         };
         if self.ask(&ask).await?.is_some() {
-            return Err(Refusal::taken(&format!("a cache with the key `{key}` exists already")));
+            return Err(Refusal::taken(&format!("a cache with the key `{key}` already exists")));
         }
         self.open(job, (key, version)).await
     }
@@ -142,13 +142,13 @@ impl Results {
 
 /// A job does without a cache sooner than it waits for an object store that hangs.
 async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Err(Status::deadline_exceeded("the farm gives no answer about its caches"));
+    let late = |_| Err(Status::deadline_exceeded("the cache request to the coordinator timed out"));
     tokio::time::timeout(3 * AWAY_MAX, call).await.unwrap_or_else(late)
 }
 
 /// Where archives are while they are read and written.
 pub(super) fn local(blobs: &Blobs) -> Result<&Store, Refusal> {
-    blobs.local().ok_or_else(|| Refusal::unavailable("this agent keeps no blobs"))
+    blobs.local().ok_or_else(|| Refusal::unavailable("this agent has no local blob store"))
 }
 
 fn refused(status: Status) -> Refusal {

@@ -83,7 +83,7 @@ impl Forge {
             .map_err(Refusal::unavailable)?;
         if answer.body.len() > ANSWER_BYTES_MAX {
             return Err(Refusal::invalid(&format!(
-                "the answer has more than {ANSWER_BYTES_MAX} bytes"
+                "the forge's response exceeds {ANSWER_BYTES_MAX} bytes"
             )));
         }
         let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);

@@ -45,7 +45,10 @@ impl Admission {
         masks.add_new(&token)?;
         let hash = blake3::hash(token.as_bytes());
         let asker = Asker { token: hash, masks: masks.clone(), given: AtomicU64::new(0) };
-        anyhow::ensure!(self.job.asker.set(asker).is_ok(), "the job may ask already");
+        anyhow::ensure!(
+            self.job.asker.set(asker).is_ok(),
+            "OIDC token requests are already enabled for this job"
+        );
         // With a query: clients append `&audience=`.
         let url = format!("http://{}{PATH}?api-version=2.0", self.address);
         Ok(vec![
@@ -68,7 +71,7 @@ pub(super) async fn answer(
 ) -> Result<Response<Body>, Refusal> {
     let asker = job.asker.get().filter(|asker| asker.given.load(Ordering::Relaxed) < TOKENS_MAX);
     let too_many =
-        || Refusal::forbidden(&format!("a job gets {TOKENS_MAX} identity tokens at most"));
+        || Refusal::forbidden(&format!("a job can request at most {TOKENS_MAX} OIDC tokens"));
     let asker = asker.ok_or_else(too_many)?;
     let request =
         v1::IssueIdTokenRequest { lease: Some(job.lease), audience: audience.unwrap_or_default() };

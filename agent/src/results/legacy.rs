@@ -42,7 +42,10 @@ pub(super) async fn answer(
             let upload = answer::open_upload(job, number)?;
             let range = request.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
             let range = range.and_then(place).ok_or_else(|| {
-                Refusal::invalid("`Content-Range` is missing, or not like `bytes 0-99/*`")
+                Refusal::invalid(
+                    "missing or invalid `Content-Range` header: expected a value like \
+                     `bytes 0-99/*`",
+                )
             })?;
             answer::take(&upload, &range.0.to_string(), Some(range.1), request).await?;
             Ok(answer::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
@@ -53,13 +56,13 @@ pub(super) async fn answer(
                 let upload = answer::open_upload(job, number)?;
                 let is_whole = upload.in_order().is_some_and(|parts| upload.compose(&parts));
                 if !is_whole || upload.size() != Some(size) {
-                    return Err(Refusal::invalid("a part was never sent"));
+                    return Err(Refusal::invalid("the upload is incomplete: a chunk is missing"));
                 }
                 caches::finish(results, job, number).await?;
             }
             Ok(answer::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
         }
-        _ => Err(Refusal::invalid(&format!("`{path}` is not served here"))),
+        _ => Err(Refusal::invalid(&format!("unsupported endpoint `{path}`"))),
     }
 }
 

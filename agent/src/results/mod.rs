@@ -207,7 +207,7 @@ impl Results {
                 let stream = match listener.accept().await {
                     Ok((stream, _)) => stream,
                     Err(error) => {
-                        tracing::warn!(%error, "the service for actions takes no connection");
+                        tracing::warn!(%error, "cannot accept a connection from an action");
                         tokio::time::sleep(Duration::from_secs(1)).await;
                         continue;
                     }
@@ -226,7 +226,8 @@ impl Results {
                 let connection = server.serve_connection(TokioIo::new(stream), answer);
                 let task = connections.spawn(async move {
                     if let Err(error) = connection.await {
-                        tracing::debug!(%error, "an action's connection broke");
+                        tracing::debug!(%error, "connection from an action to the cache and \
+                            artifact service failed");
                     }
                 });
                 open.push(Connection { task, token });
@@ -353,7 +354,9 @@ impl Job {
             match answers.get(&what) {
                 Some(answer) => answer.clone(),
                 None if tasks.len() >= WORKS_MAX => {
-                    return Err(Refusal::unavailable("the job waits for too much at once"));
+                    return Err(Refusal::unavailable(
+                        "this job has too many pending cache and artifact requests",
+                    ));
                 }
                 None => {
                     let (tell, answer) = oneshot::channel();
@@ -367,7 +370,7 @@ impl Job {
                 }
             }
         };
-        answer.await.unwrap_or_else(|_| Err(Refusal::unavailable("the job has ended")))
+        answer.await.unwrap_or_else(|_| Err(Refusal::unavailable("the job has finished")))
     }
 
     fn note_download(&self, blob: Digest, pin: Pin) -> u64 {

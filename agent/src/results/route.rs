@@ -38,10 +38,10 @@ pub(super) async fn to(
     let path = request.uri().path().to_owned();
     let answer = match results {
         Some(results) => route(&results, caller, request).await,
-        None => Err(Refusal::unavailable("the agent ends")),
+        None => Err(Refusal::unavailable("the agent is shutting down")),
     };
     answer.unwrap_or_else(|refusal| {
-        tracing::debug!(path, ?refusal, "an action is refused");
+        tracing::debug!(path, ?refusal, "rejected a request from an action");
         let error = serde_json::json!({"code": refusal.code, "msg": refusal.message});
         json(refusal.status, &error)
     })
@@ -107,7 +107,10 @@ async fn route(
                 Some(number) => finish(results, &job, number).await.map(|()| number)?,
                 // It asks again, because it did not wait for the answer.
                 None => job.saved(|_, saved| *saved == name).ok_or_else(|| {
-                    let message = format!("no upload of this key has {} bytes", asked.size_bytes);
+                    let message = format!(
+                        "no upload for this cache key has the expected size of {} bytes",
+                        asked.size_bytes
+                    );
                     Refusal::invalid(&message)
                 })?,
             };
@@ -127,13 +130,13 @@ async fn route(
         _ => Err(Refusal::new(
             StatusCode::NOT_FOUND,
             "bad_route",
-            &format!("`{path}` is not served here"),
+            &format!("unsupported endpoint `{path}`"),
         )),
     }
 }
 
 fn unauthenticated() -> Refusal {
-    let message = "this token is not of a job that runs here";
+    let message = "the token does not belong to a job that is running on this agent";
     Refusal::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
 }
 
@@ -187,7 +190,9 @@ async fn put(
         }
     };
     if !upload.compose(&ids) {
-        return Err(Refusal::invalid("a block of the list was never sent, or is named twice"));
+        return Err(Refusal::invalid(
+            "the block list contains a duplicate block or a block that was not uploaded",
+        ));
     }
     Ok(reply(StatusCode::CREATED, "text/plain", Bytes::new()))
 }
@@ -205,16 +210,20 @@ async fn get(
     request: &Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
     let found = job.downloads.lock().get(&number).cloned();
-    let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this address is too old"))?;
+    let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this download URL has expired"))?;
     let store = local(&job.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);
     let file = on_disk(open).await?;
-    let file = Arc::new(file.ok_or_else(|| Refusal::not_found("the blob is gone"))?);
+    let file =
+        Arc::new(file.ok_or_else(|| {
+            Refusal::not_found("the blob is missing from the agent's blob store")
+        })?);
     let range = ["x-ms-range", RANGE.as_str()]
         .into_iter()
         .find_map(|name| range_of(request.headers().get(name)?.to_str().ok()?, digest.size));
     if range.is_some_and(|(start, _)| start >= digest.size) {
-        let message = format!("the blob has {} bytes, and ends before this range", digest.size);
+        let message =
+            format!("the requested range starts past the end of the blob ({} bytes)", digest.size);
         return Err(Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, "out_of_range", &message));
     }
     let (start, end) = range.unwrap_or((0, digest.size));

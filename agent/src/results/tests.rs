@@ -78,7 +78,7 @@ async fn what_a_client_gave_up_waiting_for_goes_on_until_the_job_ends() {
     let mut third = Box::pin(ask(until));
     assert!(futures_util::poll!(&mut third).is_pending());
     drop(admission);
-    assert!(format!("{:?}", third.await).contains("the job has ended"));
+    assert!(format!("{:?}", third.await).contains("the job has finished"));
 }
 
 #[tokio::test]

@@ -37,7 +37,7 @@ impl Room {
 }
 
 fn too_large() -> io::Error {
-    let message = format!("the job uploads more than {BYTES_MAX} bytes at once");
+    let message = format!("this job's uploads in progress exceed the limit of {BYTES_MAX} bytes");
     io::Error::new(io::ErrorKind::FileTooLarge, message)
 }
 
@@ -94,7 +94,10 @@ impl Upload {
     /// Writes the next bytes of the block. Blocks.
     pub(super) fn write(&self, block: &mut Block, bytes: &[u8]) -> io::Result<()> {
         if block.written + bytes.len() as u64 > block.room {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "longer than it was said"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the block is longer than its declared length",
+            ));
         }
         self.file.write_all_at(bytes, block.at + block.written)?;
         block.written += bytes.len() as u64;

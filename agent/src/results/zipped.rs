@@ -26,7 +26,7 @@ const MODE: u32 = 0o644;
 /// Puts the files of an archive into the store.
 pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary> {
     let mut archive = ZipArchive::new(io::BufReader::new(archive))?;
-    anyhow::ensure!(archive.len() <= FILES_MAX, "more than {FILES_MAX} files");
+    anyhow::ensure!(archive.len() <= FILES_MAX, "the archive contains more than {FILES_MAX} files");
     let (mut all, mut left) = (Folder::default(), BYTES_MAX);
     for at in 0..archive.len() {
         let mut file = archive.by_index(at)?;
@@ -36,13 +36,13 @@ pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary
         let inside = file.enclosed_name();
         let inside = inside.ok_or_else(|| {
             let name = String::from_utf8_lossy(file.name_raw());
-            anyhow::anyhow!("the path `{name}` leads out of it")
+            anyhow::anyhow!("the path `{name}` points outside the archive")
         })?;
         let path = inside.to_string_lossy().into_owned();
         let digest = put(store, &mut (&mut file).take(left + 1))?;
         left = left
             .checked_sub(digest.size)
-            .ok_or_else(|| anyhow::anyhow!("its files have more than {BYTES_MAX} bytes"))?;
+            .ok_or_else(|| anyhow::anyhow!("the extracted files exceed {BYTES_MAX} bytes"))?;
         all.insert(&path, Entry::File(FileEntry::with_mode(digest, MODE)))?;
     }
     Ok(tree::save(store, &all)?)
@@ -73,7 +73,9 @@ pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Resu
             .large_file(digest.size >= LARGE_BYTES);
         archive.start_file(path, options)?;
         let content = store.open_blob(DigestFunction::Blake3, &digest)?;
-        let mut content = content.ok_or_else(|| anyhow::anyhow!("the blob {digest} is gone"))?;
+        let mut content = content.ok_or_else(|| {
+            anyhow::anyhow!("blob {digest} is missing from the agent's blob store")
+        })?;
         io::copy(&mut content, &mut archive)?;
     }
     let mut file = archive.finish()?;
