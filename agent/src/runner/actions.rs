@@ -43,9 +43,10 @@ impl Job<'_> {
         self.turns += 1;
         tokio::task::yield_now().await;
         match self.turns > TURNS_MAX {
-            true => {
-                Err(format!("more than {TURNS_MAX} steps in one job, with those of its actions"))
-            }
+            true => Err(format!(
+                "the job exceeds the limit of {TURNS_MAX} steps, including the steps of \
+                 composite actions"
+            )),
             false => Ok(()),
         }
     }
@@ -70,7 +71,13 @@ impl Job<'_> {
             Runs::Node(stages) | Runs::Docker(_, stages) => {
                 if stages.pre.is_some() && !self.with_pre.contains(&action.name) {
                     let name = &action.name;
-                    self.warn(place, &format!("`pre` of `{name}` is not run: the action was not there before the first step"));
+                    self.warn(
+                        place,
+                        &format!(
+                            "skipping the `pre` step of `{name}`: the action was not available \
+                             before the job's first step"
+                        ),
+                    );
                 }
                 self.stages.note(place, given.step, &action, &self.state.scope);
                 let condition = Condition::Step(given.step.condition.as_ref());
@@ -126,8 +133,10 @@ impl Job<'_> {
             && let Some(has) = host.library.node_release().await.filter(|it| *it < stages.node)
         {
             let (was, wants) = (&end.message, stages.node);
-            end.message =
-                format!("{was}; it asks for node {wants} and ran with {has}: --node names another");
+            end.message = format!(
+                "{was}; the action requires Node.js {wants} but ran with Node.js {has} (pass \
+                 `--node` to use another binary)"
+            );
         }
         Ok(end)
     }
@@ -212,11 +221,16 @@ impl Job<'_> {
             let mode = self.state.spec.cache_mode.unwrap_or(CacheMode::Write);
             let admission = host.results.admit(host.lease, host.blobs.clone(), mode, github).await;
             let admission = admission
-                .map_err(|error| format!("the service for actions cannot listen: {error}"))?;
+                .map_err(|error| format!("cannot start the cache and artifact service: {error}"))?;
             self.state.secrets.add_new(&admission.token).map_err(|error| error.to_string())?;
             if let Some(steps) = &mut host.containers.steps {
                 let opened = steps.open_door(admission.port(), self.state.workspace).await;
-                opened.map_err(|error| format!("the job's container has no way out: {error}"))?;
+                opened.map_err(|error| {
+                    format!(
+                        "cannot forward the cache and artifact service's port into the job \
+                         container: {error}"
+                    )
+                })?;
             }
             self.admission = Some(Arc::new(admission));
         }
@@ -315,7 +329,10 @@ impl Job<'_> {
         let outer = &self.state.scope;
         let depth = outer.within.as_ref().map_or(0, |within| within.depth) + 1;
         if depth >= DEPTH_MAX {
-            return Err(format!("`{}`: {DEPTH_MAX} actions lead to each other", action.file));
+            return Err(format!(
+                "`{}`: composite action nesting reached the depth limit of {DEPTH_MAX}",
+                action.file
+            ));
         }
         let mut env = outer.env.clone();
         for (name, text) in &given.step.env {
@@ -352,7 +369,9 @@ impl StepEnd {
 }
 
 fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<Inputs, String> {
-    let StepKind::Uses { with, .. } = &given.step.kind else { return Err("no action".to_owned()) };
+    let StepKind::Uses { with, .. } = &given.step.kind else {
+        return Err("the step does not use an action".to_owned());
+    };
     // Here these two mean the action that is called, and not the one that calls it.
     let mut contexts = given.contexts.clone();
     if let (Some(Value::Object(known)), Some(own)) =
@@ -379,15 +398,21 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
         values.keys().map(String::as_str).filter(|name| !is_declared(name)).collect();
     if !unknown.is_empty() {
         let known: Vec<&str> = declared.iter().map(|input| input.name.as_str()).collect();
-        let (unknown, known) = (unknown.join(", "), known.join(", "));
-        let known = if known.is_empty() { " none".to_owned() } else { format!(": {known}") };
-        warnings.push(format!("`{}` has no input {unknown}; it has{known}", action.file));
+        let (unknown, known) = (unknown.join("', '"), known.join("', '"));
+        let known = match known.is_empty() {
+            true => "which has no inputs".to_owned(),
+            false => format!("valid inputs are ['{known}']"),
+        };
+        warnings.push(format!("Unexpected input(s) '{unknown}' for `{}`, {known}", action.file));
     }
     for input in declared {
         let name = input.name.to_ascii_lowercase();
         if values.contains_key(&name) {
             if let Some(why) = &input.deprecation {
-                warnings.push(format!("the input `{}` is deprecated: {why}", input.name));
+                warnings.push(format!(
+                    "Input '{}' has been deprecated with message: {why}",
+                    input.name
+                ));
             }
             continue;
         }
@@ -413,7 +438,8 @@ fn outputs(
         bytes += value.len();
         if bytes > OUTPUTS_BYTES_MAX {
             return Err(format!(
-                "with `{name}` its outputs have more than {OUTPUTS_BYTES_MAX} bytes"
+                "the action's outputs exceed the limit of {OUTPUTS_BYTES_MAX} bytes at output \
+                 `{name}`"
             ));
         }
         Ok((name.clone(), value))

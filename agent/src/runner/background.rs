@@ -117,7 +117,10 @@ impl<'a> Background<'a> {
             && let Err(why) = self.beside(job.services(host)).await
         {
             // Who needs them asks again, and is told.
-            tracing::debug!(why, "no services for a step in the background");
+            tracing::debug!(
+                why,
+                "cannot start the cache and artifact service for a background step"
+            );
         }
         let beside = async {
             let supervisor = host.supervisor.beside().await?;
@@ -222,15 +225,17 @@ impl<'a> Background<'a> {
         let position = |id: &String| self.open.keys().copied().find(|at| is_one(at, id));
         let (wanted, verb): (Vec<u32>, _) = match &step.kind {
             StepKind::Wait { steps: Some(ids) } => {
-                (ids.iter().filter_map(position).collect(), "waits for")
+                (ids.iter().filter_map(position).collect(), "Waiting for background steps:")
             }
-            StepKind::Cancel { step } => (position(step).into_iter().collect(), "ends"),
-            _ => (self.open.keys().copied().collect(), "waits for"),
+            StepKind::Cancel { step } => {
+                (position(step).into_iter().collect(), "Cancelling background step:")
+            }
+            _ => (self.open.keys().copied().collect(), "Waiting for background steps:"),
         };
         let place = Place { index, path: vec![index as usize] };
         let name_of = |at: &u32| name_of(&job.state, &steps[*at as usize], None);
         let names: Vec<String> = wanted.iter().map(name_of).collect();
-        let names = if names.is_empty() { "nothing".to_owned() } else { names.join(", ") };
+        let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         job.say(&place, &format!("{verb} {names}"));
         if matches!(step.kind, StepKind::Cancel { .. }) {
             wanted.iter().filter_map(|at| self.open.get(at)).for_each(CancellationToken::cancel);
@@ -244,7 +249,7 @@ impl<'a> Background<'a> {
         let message = if failed.is_empty() {
             String::new()
         } else {
-            format!("failed: {}", failed.join(", "))
+            format!("background steps failed: {}", failed.join(", "))
         };
         let end = StepEnd::new(outcome, message);
         job.count(step, &end);
@@ -260,7 +265,7 @@ impl<'a> Background<'a> {
             self.open.values().for_each(CancellationToken::cancel);
         }
         if self.ended.len() < all.len() {
-            job.log_line("waits for the steps in the background");
+            job.log_line("Waiting for the remaining background steps to finish");
         }
         self.settle(job, &all, false).await;
         if self.is_broken {

@@ -76,9 +76,9 @@ pub(super) async fn through_cache(
 ) -> Result<Executed, Option<String>> {
     let spec = work.given.step.cache.as_ref().ok_or(None)?;
     let why = if work.host.is_beside {
-        "another step runs at the same time".to_owned()
+        "the step runs concurrently with another step".to_owned()
     } else if work.host.containers.steps.is_some() {
-        "it runs in a container".to_owned()
+        "the step runs in a container".to_owned()
     } else {
         begin_dated(work.state, mark).await;
         match run_cached(work.lend(), spec, script).await {
@@ -86,7 +86,7 @@ pub(super) async fn through_cache(
             Err(why) => why.to_string(),
         }
     };
-    work.output.line(&format!("[steading] the step is not cached: {why}"));
+    work.output.line(&format!("[steading] not cached: {why}"));
     offer_door(work).await;
     Err(Some(format!("not cached: {why}")))
 }
@@ -113,7 +113,8 @@ async fn run_cached(
     let has_password = |it: &str| it.split("://").skip(1).any(|rest| rest.contains('@'));
     if let Some((name, _)) = env.iter().find(|it| steers_builds(it.0) && has_password(it.1)) {
         return Err(CachedError::Unfit(format!(
-            "`{name}` of this machine's environment has an address with a user in it: unset it"
+            "the agent's environment variable `{name}` contains a URL with credentials; unset \
+             the variable"
         )));
     }
     // The sandbox has none of its own.
@@ -127,7 +128,8 @@ async fn run_cached(
     let mut dropped = host.environment.iter().filter(is_dropped).map(|(name, _)| name);
     if let Some(name) = dropped.find(|it| spec.env.contains(it) || expands(&script.text, it)) {
         return Err(CachedError::Unfit(format!(
-            "it names `{name}` of this machine's environment, which no cached step gets: set it in `env`"
+            "the step uses the agent's environment variable `{name}`, which is not passed to \
+             cached steps; set the variable in `env`"
         )));
     }
     let own = state.github_variables(&given.step.id).into_iter().chain(host.runner_variables());
@@ -183,7 +185,9 @@ async fn run_cached(
         Ok(ran) => {
             tell(host, &ran, output);
             if let Some(inputs) = inputs.filter(|_| is_unexplained(&ran)) {
-                output.line(&format!("[steading] it sees only its `inputs`: {inputs}"));
+                output.line(&format!(
+                    "[steading] a cached step can read only its `inputs`: {inputs}"
+                ));
             }
             let home = given.env.get("HOME").or_else(|| host.environment.get("HOME"));
             let event = state.workspace.shared_file(EVENT_FILE);
@@ -208,7 +212,8 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
         && !std::mem::replace(&mut host.cache.isolation_told, true)
     {
         output.line(&format!(
-            "##[warning]steps are not isolated here, so the results of cached steps are not kept: {why}"
+            "##[warning]step results are not stored in the cache because this agent cannot \
+             isolate steps: {why}"
         ));
     }
     if let Some(why) = &ran.again {
@@ -222,12 +227,13 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
     if !ran.dropped.is_empty() {
         let paths = ran.dropped.join(", ");
-        output.line(&format!("[steading] writes outside of `outputs` are dropped: {paths}"));
+        output.line(&format!("[steading] discarded writes outside `outputs`: {paths}"));
     }
     if !ran.undeclared.is_empty() {
         let paths = ran.undeclared.join(", ");
         output.line(&format!(
-            "[steading] the output names files of the workspace that `inputs` lacks: {paths}"
+            "[steading] the step's output mentions workspace files that are not in `inputs`: \
+             {paths}"
         ));
     }
 }

@@ -37,6 +37,9 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
     match Box::pin(door.open(prepare)).await {
         // One that an earlier step has started knows of no door.
         Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
-        Err(error) => output.line(&format!("[steading] build tools find no cache here: {error}")),
+        Err(error) => output.line(&format!(
+            "[steading] cannot start the cache proxy, so build tools run without a remote cache: \
+             {error}"
+        )),
     }
 }

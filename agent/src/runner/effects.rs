@@ -100,15 +100,15 @@ impl Effects {
         if effects.env.iter().any(is_barred) {
             effects
                 .ignored
-                .push("GITHUB_ENV: `NODE_OPTIONS` cannot be set, and is left out".into());
+                .push("`NODE_OPTIONS` cannot be set through GITHUB_ENV and was ignored".into());
         }
         effects.env.retain(|variable| !is_barred(variable));
         // No process can be given more of it.
         effects.env.iter_mut().for_each(|(_, it)| it.truncate(it.find('\0').unwrap_or(it.len())));
         if written.summary.len() > SUMMARY_BYTES_MAX {
             effects.ignored.push(format!(
-                "GITHUB_STEP_SUMMARY has {} bytes, at most {SUMMARY_BYTES_MAX} are kept: it is \
-                 dropped",
+                "GITHUB_STEP_SUMMARY upload aborted: the summary is {} bytes, and the limit is \
+                 {SUMMARY_BYTES_MAX}",
                 written.summary.len()
             ));
         } else {

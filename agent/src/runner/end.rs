@@ -28,6 +28,8 @@ pub(super) struct StepEnd {
     pub(super) stands: bool,
     /// One line for people; empty where nothing is to be said.
     pub(super) message: String,
+    /// The step's own process failed with an exit code, and `message` reports only that code.
+    pub(super) is_plain_exit: bool,
     pub(super) class: Option<FailureClass>,
     pub(super) cached: bool,
     pub(super) hit: Option<steading_pipeline::job::Hit>,
@@ -63,6 +65,7 @@ impl StepEnd {
             failed_at: None,
             stands: false,
             message: message.into(),
+            is_plain_exit: false,
             class: (outcome == Conclusion::Failure).then_some(FailureClass::User),
             cached: false,
             hit: None,
@@ -95,6 +98,11 @@ impl StepEnd {
     /// Its supervisor is of no more use.
     pub(super) fn lost(why: impl ToString) -> Self {
         Self { lost: true, ..Self::failed(FailureClass::AgentLost, why.to_string()) }
+    }
+
+    /// Prefixes the message with the operation that failed.
+    pub(super) fn context(self, operation: &str) -> Self {
+        Self { message: format!("{operation}: {}", self.message), is_plain_exit: false, ..self }
     }
 
     pub(super) fn fail(&mut self, message: String) {
@@ -187,6 +195,16 @@ pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
     timeout.map_or(0.0, |timeout| (timeout.as_secs_f64() / 0.06).round() / 1_000.0)
 }
 
+/// The outcome message of a job that exceeded its `timeout-minutes`.
+pub(super) fn job_timed_out(timeout_ms: u64) -> String {
+    let duration = match timeout_ms % 60_000 {
+        0 => format!("{}m", timeout_ms / 60_000),
+        _ => format!("{}s", timeout_ms as f64 / 1_000.0),
+    };
+    let minutes = timeout_ms as f64 / 60_000.0;
+    format!("job timed out after {duration} (`timeout-minutes: {minutes}`)")
+}
+
 /// What the end of a step's process means.
 pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     let mut end = if exit.succeeded() {
@@ -197,14 +215,16 @@ pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     } else if exit.cancelled {
         StepEnd::new(Conclusion::Cancelled, "cancelled")
     } else if exit.fenced {
-        StepEnd::lost("the lease was over for too long")
+        StepEnd::lost("killed because the job's lease expired and was not renewed in time")
     } else if let Some(limit_mib) = exit.out_of_memory_mib {
         StepEnd::failed(FailureClass::Oom, out_of_memory(limit_mib))
     } else {
         match (exit.code, exit.signal) {
-            (Some(code), _) => StepEnd::failure(format!("exit code {code}")),
+            (Some(code), _) => {
+                StepEnd { is_plain_exit: true, ..StepEnd::failure(format!("exit code {code}")) }
+            }
             (None, Some(signal)) => StepEnd::failure(format!("killed by {}", signal_name(signal))),
-            (None, None) => StepEnd::failure("ended without an exit code"),
+            (None, None) => StepEnd::failure("the process ended without an exit code"),
         }
     };
     end.exit = Some(exit);
@@ -213,9 +233,9 @@ pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
 
 pub(super) fn out_of_memory(limit_mib: u64) -> String {
     match limit_mib {
-        0 => "out of memory: the machine has no more".to_owned(),
+        0 => "out of memory: the machine has no free memory left".to_owned(),
         mib => format!(
-            "out of memory: the job may use {mib} MiB; ask for more with \
+            "out of memory: the job exceeded its limit of {mib} MiB; raise the limit with \
              `x-steading: {{resources: {{memory: …}}}}`"
         ),
     }
@@ -231,6 +251,20 @@ fn signal_name(number: i32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn job_timeout_message_names_the_duration_and_the_setting() {
+        assert_eq!(job_timed_out(3_000), "job timed out after 3s (`timeout-minutes: 0.05`)");
+        assert_eq!(job_timed_out(1_800_000), "job timed out after 30m (`timeout-minutes: 30`)");
+    }
+
+    #[test]
+    fn exit_code_of_a_helper_process_is_not_a_plain_exit() {
+        let end = end_of(Exit { code: Some(2), ..Exit::default() }, None);
+        assert_eq!((&*end.message, end.is_plain_exit), ("exit code 2", true));
+        let end = end.context("git fetch");
+        assert_eq!((&*end.message, end.is_plain_exit), ("git fetch: exit code 2", false));
+    }
 
     #[test]
     fn a_job_whose_last_step_was_stopped_has_no_result() {

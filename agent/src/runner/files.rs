@@ -4,13 +4,13 @@
 /// Why a file of a step cannot be read. The step fails with it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FileError {
-    #[error("invalid line `{0}`: want NAME=VALUE or NAME<<DELIMITER")]
+    #[error("invalid format `{0}`: expected NAME=VALUE or NAME<<DELIMITER")]
     Format(String),
-    #[error("invalid line `{0}`: the name must not be empty")]
+    #[error("invalid format `{0}`: the name must not be empty")]
     Name(String),
-    #[error("invalid line `{0}`: neither name nor delimiter may be empty")]
+    #[error("invalid format `{0}`: the name and the delimiter must not be empty")]
     Heredoc(String),
-    #[error("invalid value: no line holds the delimiter `{0}`")]
+    #[error("invalid value: matching delimiter `{0}` not found")]
     Delimiter(String),
 }
 

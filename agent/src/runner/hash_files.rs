@@ -41,7 +41,9 @@ pub(super) fn hash_files(
     let (follows, patterns) = match patterns.split_first() {
         Some((option, rest)) if option.eq_ignore_ascii_case(FOLLOWS) => (true, rest),
         Some((option, _)) if option.starts_with("--") => {
-            return Err(format!("hashFiles has no option `{option}`, only `{FOLLOWS}`"));
+            return Err(format!(
+                "hashFiles: unknown option `{option}`; the only supported option is `{FOLLOWS}`"
+            ));
         }
         _ => (false, patterns),
     };
@@ -94,7 +96,7 @@ pub(super) fn hash_files(
 }
 
 pub(super) fn unreadable(error: &io::Error) -> String {
-    format!("hashFiles cannot read the workspace: {error}")
+    format!("hashFiles: cannot read the workspace: {error}")
 }
 
 /// By open folders, because a process of the job may change names meanwhile, and the agent may read
@@ -126,7 +128,7 @@ impl Search<'_> {
 
     fn folder(&mut self, folder: &Dir, relative: &str, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(io::Error::other(format!("`{relative}` is too deep")));
+            return Err(io::Error::other(format!("directory `{relative}` is nested too deeply")));
         }
         if self.follows {
             let about = std::fs::metadata(folder.place())?;

@@ -55,7 +55,8 @@ pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> E
     // Steps may have made links of its folders, or given them to somebody else.
     let ready = state.workspace.make_ready_for_image();
     if let Err(error) = &ready {
-        tracing::debug!(%error, "an action has its folders as they are, and its event elsewhere");
+        tracing::debug!(%error, "cannot prepare the directories of a container action; using \
+            them unchanged, with the event file at another path");
     }
     let line = Mutex::new(&mut *output);
     let say = |text: &str| line.lock().line(text);
@@ -74,13 +75,15 @@ pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> E
     if let Some(port) = image.port
         && let Err(error) = container.open_door(port, state.workspace).await
     {
-        output.warning(&format!("the action finds no caches: {error}"));
+        output.warning(&format!("the action cannot reach the cache and artifact service: {error}"));
     }
     container.user.take_if(|(user, _)| *user == RUNNER);
     if container.user.is_some()
         && let Err(error) = state.workspace.open_files()
     {
-        output.warning(&format!("the action's user may not write its outputs: {error}"));
+        output.warning(&format!(
+            "cannot give the action's user write access to its output files: {error}"
+        ));
     }
     let mut env = environment_over(container.environment.clone(), state, host, given);
     for (name, value) in &image.env {
@@ -135,8 +138,8 @@ async fn build(
     let has = |name: &&&str| std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     let builder = BUILDERS.iter().find(has).ok_or_else(|| {
         failed(NotHad::config(
-            "the action's image is built by `docker build`, or `podman build`, and neither program \
-             is on PATH: install one",
+            "cannot build the action's image: neither `docker` nor `podman` is on PATH; install \
+             one of them",
         ))
     })?;
     let mut env = host.environment.clone();
@@ -157,7 +160,7 @@ async fn build(
         timeout,
         ..Command::default()
     };
-    output.line("##[group]Builds the action's image");
+    output.line("##[group]Building docker image");
     let exit = host.supervisor.run(command, output, cancel).await;
     output.line("##[endgroup]");
     let end = match exit {
@@ -166,7 +169,9 @@ async fn build(
             let file = state.workspace.folder(temp).and_then(|temp| temp.file(Path::new(&id_name)));
             let read = file.and_then(|file| file.take(ID_BYTES_MAX).read_to_string(&mut id));
             let _ = std::fs::remove_file(state.workspace.outside(&id_file));
-            read.map_err(|error| StepEnd::failure(format!("what was built is unknown: {error}")))?;
+            read.map_err(|error| {
+                StepEnd::failure(format!("cannot read the ID of the built image: {error}"))
+            })?;
             let id = id.trim().to_owned();
             host.containers.made_image(&id);
             return Ok(id);
@@ -174,8 +179,7 @@ async fn build(
         Ok(exit) => end_of(exit, whole),
         Err(error) => StepEnd::failure(error.to_string()),
     };
-    let message = format!("the action's image cannot be built: {}", end.message);
-    Err(StepEnd { message, ..end })
+    Err(end.context("cannot build the action's image"))
 }
 
 fn failed(NotHad { message, class, .. }: NotHad) -> StepEnd {

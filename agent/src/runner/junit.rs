@@ -87,8 +87,9 @@ pub(super) async fn collect(
     }
     let failed = cases.iter().filter(|it| it.failed).count() as u32;
     let put = blobs.put(serde_json::to_vec(&cases).ok()?.into()).await;
-    let digest =
-        put.inspect_err(|error| tracing::warn!(%error, "a job's tests are not kept")).ok()?;
+    let digest = put
+        .inspect_err(|error| tracing::warn!(%error, "cannot store a job's test results"))
+        .ok()?;
     Some(Tested { cases: digest.to_string(), passed: cases.len() as u32 - failed, failed })
 }
 
@@ -122,13 +123,14 @@ fn find(
             cases.add(case, around, secrets)
         });
         notes.extend(
-            read.err()
-                .filter(|_| notes.len() < 10)
-                .map(|why| format!("not all tests of `{}` are read: {why}", path.display())),
+            read.err().filter(|_| notes.len() < 10).map(|why| {
+                format!("cannot read all test results from `{}`: {why}", path.display())
+            }),
         );
     }
     notes.extend(
-        (cases.all.len() >= CASES_MAX).then(|| format!("only {CASES_MAX} tests of a job are kept")),
+        (cases.all.len() >= CASES_MAX)
+            .then(|| format!("test results truncated to the limit of {CASES_MAX} tests per job")),
     );
     let mut cases: Vec<TestCase> = cases.all.into_values().collect();
     cases
@@ -148,11 +150,13 @@ fn find(
                 .sum::<usize>();
         bytes <= LIST_BYTES_MAX
     });
-    notes.extend(
-        (cases.len() < count).then(|| {
-            format!("only {} of {count} tests are kept: their names are long", cases.len())
-        }),
-    );
+    notes.extend((cases.len() < count).then(|| {
+        format!(
+            "test results truncated to {} of {count} tests because their names exceed the total \
+             size limit",
+            cases.len()
+        )
+    }));
     (cases, notes)
 }
 
@@ -425,6 +429,6 @@ mod tests {
         let (root, source) = (Dir::open(dir.path()).unwrap(), (None, Vec::new(), UNIX_EPOCH));
         let (cases, notes) = find(&root, (before, source), &Secrets::default());
         assert_eq!((cases.len(), cases.iter().filter(|it| it.failed).count()), (CASES_MAX, 1));
-        assert_eq!(notes, ["only 100000 tests of a job are kept"]);
+        assert_eq!(notes, ["test results truncated to the limit of 100000 tests per job"]);
     }
 }

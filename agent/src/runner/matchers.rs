@@ -121,7 +121,7 @@ impl Matchers {
             let mut all = self.0.lock();
             all.retain(|known| !known.owner.eq_ignore_ascii_case(&matcher.owner));
             if all.len() >= MATCHERS_MAX {
-                return Err(format!("more than {MATCHERS_MAX} matchers"));
+                return Err(format!("a job can have at most {MATCHERS_MAX} problem matchers"));
             }
             // Those of the latest file are asked first, in its order.
             all.insert(0, matcher);
@@ -187,14 +187,16 @@ impl Matcher {
         let Written { owner, severity, from_path, pattern } = written;
         if pattern.is_empty() || pattern.len() > PATTERNS_MAX {
             return Err(format!(
-                "matcher `{owner}` has {} patterns, want 1 to {PATTERNS_MAX}",
+                "problem matcher `{owner}` has {} patterns; expected 1 to {PATTERNS_MAX}",
                 pattern.len()
             ));
         }
         let compile = |written: WrittenPattern| {
             let mut builder = RegexBuilder::new(&from_dotnet(&written.regexp));
             let regex = builder.backtrack_limit(BACKTRACKS_MAX).build();
-            let regex = regex.map_err(|error| format!("`{}`: {error}", written.regexp))?;
+            let regex = regex.map_err(|error| {
+                format!("invalid regular expression `{}`: {error}", written.regexp)
+            })?;
             Ok::<_, String>(Pattern { regex, groups: written.groups })
         };
         let patterns = pattern.into_iter().map(compile).collect::<Result<Vec<_>, _>>()?;

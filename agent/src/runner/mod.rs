@@ -52,7 +52,7 @@ use clock::Clock;
 pub(crate) use contained::wanted_containers;
 use effects::written;
 pub use end::JobEnd;
-use end::{StepEnd, conclusion_of};
+use end::{StepEnd, conclusion_of, job_timed_out};
 use matchers::{Matchers, Problems};
 use output::{StepOutput, mask_annotation};
 pub(crate) use prepared::METADATA;
@@ -255,10 +255,9 @@ impl Job<'_> {
     async fn begin(&mut self, host: &mut Host<'_>) -> Result<(), NotHad> {
         let event = self.state.spec.contexts.pointer("/github/event");
         let event = event.map_or_else(|| "{}".to_owned(), serde_json::Value::to_string);
-        self.state
-            .workspace
-            .put_shared(EVENT_FILE, event.as_bytes(), false)
-            .map_err(|error| NotHad::passing(format!("the event cannot be written: {error}")))?;
+        self.state.workspace.put_shared(EVENT_FILE, event.as_bytes(), false).map_err(|error| {
+            NotHad::passing(format!("cannot write the event payload file: {error}"))
+        })?;
         self.state.begin().await.map_err(|error| NotHad::config(error.to_string()))?;
         Box::pin(self.offer_identity(host)).await.map_err(NotHad::config)?;
         Box::pin(self.fetch_actions(host)).await
@@ -335,8 +334,8 @@ impl Job<'_> {
             summary::add(all, summary);
         } else {
             let line = format!(
-                "##[warning]the step's summary is left out: a job's may have \
-                 {JOB_SUMMARY_BYTES_MAX} bytes in all"
+                "##[warning]step summary dropped: the job's summaries exceed the total limit of \
+                 {JOB_SUMMARY_BYTES_MAX} bytes"
             );
             self.logs.append(index, format!("{line}\n").as_bytes());
         }
@@ -411,7 +410,11 @@ impl Job<'_> {
                 && self.signals.stop.is_cancelled()
             {
                 self.state.scope.status = Status::Failure;
-                self.annotate("warning", "its agent has stopped it after it had failed: what ran was cut off, and no further step has run to clean up");
+                self.annotate(
+                    "warning",
+                    "the agent stopped the job after it had already failed: running steps were \
+                     interrupted, and the remaining cleanup steps did not run",
+                );
             }
         }
         self.notice_cancel();
@@ -429,8 +432,7 @@ impl Job<'_> {
             // A cancel, as on GitHub: what runs after failures does not run.
             self.end.conclusion = Conclusion::Cancelled;
             self.end.class = Some(FailureClass::Timeout);
-            let minutes = self.state.spec.timeout_ms as f64 / 60_000.0;
-            self.end.message = format!("the job's time of {minutes} minutes is over");
+            self.end.message = job_timed_out(self.state.spec.timeout_ms);
         }
         self.give_url().await;
         self.mask();

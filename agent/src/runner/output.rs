@@ -237,14 +237,14 @@ impl StepOutput {
             // An unset secret, say: a fork has none.
             "add-mask" if command.data.trim().is_empty() => {
                 if !std::mem::replace(&mut self.warned, true) {
-                    self.warning("add-mask: an empty text is not masked");
+                    self.warning("add-mask: cannot mask an empty string");
                 }
             }
             "add-mask" => self.mask(&command.data),
             "echo" => match command.data.trim().to_ascii_lowercase().as_str() {
                 "on" => self.echo = true,
                 "off" => self.echo = false,
-                other => self.fail(format!("echo: `{other}` is neither `on` nor `off`")),
+                other => self.fail(format!("echo: expected `on` or `off`, found `{other}`")),
             },
             "stop-commands" => {
                 self.log.text(stream, line);
@@ -252,12 +252,12 @@ impl StepOutput {
             }
             "set-output" | "save-state" => match command.property("name").map(str::to_owned) {
                 Some(name) => self.set_value(&command.name, name, command.data),
-                None => self.fail(format!("{}: `name` is missing", command.name)),
+                None => self.fail(format!("{}: required field `name` is missing", command.name)),
             },
             "set-env" | "add-path" if self.unsecure => self.set_unsecurely(command),
             "set-env" | "add-path" => self.fail(format!(
-                "`{}` is disabled, because output of others could use it: write to GITHUB_ENV or \
-                 GITHUB_PATH",
+                "the `{}` command is disabled because untrusted output could inject it; write to \
+                 GITHUB_ENV or GITHUB_PATH instead",
                 command.name
             )),
             _ => self.log.text(stream, line),
@@ -273,8 +273,8 @@ impl StepOutput {
     fn set_unsecurely(&mut self, command: Command) {
         if !std::mem::replace(&mut self.unsecure_told, true) {
             self.warning(&format!(
-                "`{}` works only as ACTIONS_ALLOW_UNSECURE_COMMANDS is set, and output of others \
-                 can use it too: write to GITHUB_ENV or GITHUB_PATH",
+                "the `{}` command is enabled by ACTIONS_ALLOW_UNSECURE_COMMANDS, but untrusted \
+                 output could inject it; write to GITHUB_ENV or GITHUB_PATH instead",
                 command.name
             ));
         }
@@ -283,7 +283,7 @@ impl StepOutput {
             ("add-path", _) if command.data.trim().is_empty() => {
                 self.fail("add-path: the path is missing".to_owned());
             }
-            ("set-env", None) => self.fail("set-env: `name` is missing".to_owned()),
+            ("set-env", None) => self.fail("set-env: required field `name` is missing".to_owned()),
             (_, name) => self.set_value(&command.name, name.unwrap_or_default(), command.data),
         }
     }
@@ -291,7 +291,10 @@ impl StepOutput {
     fn set_value(&mut self, command: &str, name: String, value: String) {
         self.output_bytes += name.len() + value.len();
         if self.output_bytes > OUTPUTS_BYTES_MAX {
-            self.fail(format!("{command}: at most {OUTPUTS_BYTES_MAX} bytes in all are taken"));
+            self.fail(format!(
+                "{command}: the values set by this step exceed the total limit of \
+                 {OUTPUTS_BYTES_MAX} bytes"
+            ));
             return;
         }
         match command {
@@ -305,7 +308,10 @@ impl StepOutput {
     fn stop_commands(&mut self, token: &str) {
         let token = token.trim();
         if token.is_empty() || is_command_name(token) || token == "pause-logging" {
-            self.fail(format!("stop-commands: `{token}` cannot be a token"));
+            self.fail(format!(
+                "stop-commands: invalid token `{token}`: the token cannot be empty, \
+                 `pause-logging` or the name of a workflow command"
+            ));
             return;
         }
         if token.len() > STOP_TOKEN_MASKED_ABOVE

@@ -24,7 +24,7 @@ impl Job<'_> {
         let values = match self.state.evaluate(values).await {
             Ok(values) => values,
             Err(error) => {
-                let message = format!("the job's outputs cannot be evaluated: {error}");
+                let message = format!("cannot evaluate the job's outputs: {error}");
                 self.annotate("error", &message);
                 if self.state.scope.status == Status::Success {
                     self.state.scope.status = Status::Failure;
@@ -41,14 +41,14 @@ impl Job<'_> {
             let why = if self.state.secrets.occur_in(&value) {
                 "it may contain a secret".to_owned()
             } else if value.len() > OUTPUT_BYTES_MAX {
-                format!("it has {} bytes", value.len())
+                format!("it is too large ({} bytes)", value.len())
             } else if bytes > JOB_OUTPUTS_BYTES_MAX {
-                format!("all outputs may have {JOB_OUTPUTS_BYTES_MAX} bytes together")
+                format!("the job's outputs exceed the total limit of {JOB_OUTPUTS_BYTES_MAX} bytes")
             } else {
                 self.end.result.outputs.insert(name, value);
                 continue;
             };
-            self.annotate("warning", &format!("output `{name}` is left out: {why}"));
+            self.annotate("warning", &format!("skipped output `{name}`: {why}"));
         }
     }
 
@@ -61,10 +61,12 @@ impl Job<'_> {
         let why = match self.state.evaluate(url).await {
             Err(error) => error.to_string(),
             Ok(url) if self.state.secrets.occur_in(&url) => "it may contain a secret".to_owned(),
-            Ok(url) if url.len() > URL_BYTES_MAX => format!("it has {} bytes", url.len()),
+            Ok(url) if url.len() > URL_BYTES_MAX => {
+                format!("it is too large ({} bytes)", url.len())
+            }
             Ok(url) => return url.trim().clone_into(&mut self.end.result.environment_url),
         };
-        self.annotate("warning", &format!("`environment.url` is left out: {why}"));
+        self.annotate("warning", &format!("skipped `environment.url`: {why}"));
     }
 
     /// Of the job as a whole.

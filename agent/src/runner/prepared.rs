@@ -31,8 +31,8 @@ pub(crate) const METADATA: [&str; 2] = ["action.yml", "action.yaml"];
 const IMAGE_FILES: [&str; 2] = ["Dockerfile", "dockerfile"];
 
 /// For who names a file.
-const NO_FOLDER: &str =
-    ": a step uses the folder of an action, and a workflow is called by a job's `uses`";
+const NO_FOLDER: &str = "; a step's `uses` must name an action's directory, and a reusable \
+    workflow must be called from a job's `uses`";
 
 /// An action that is here.
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl Job<'_> {
         if let Err(error) = offered {
             self.log(
                 "warning",
-                &format!("the machine's tools are not offered to actions: {error}"),
+                &format!("cannot add the machine's installed tools to the tool cache: {error}"),
             );
         }
     }
@@ -172,7 +172,7 @@ impl Job<'_> {
             return Ok(Arc::clone(known));
         }
         if self.actions.len() >= ACTIONS_MAX {
-            return Err(NotHad::config(format!("more than {ACTIONS_MAX} actions in one job")));
+            return Err(NotHad::config(format!("the job uses more than {ACTIONS_MAX} actions")));
         }
         let known = self.actions.values().filter_map(|known| known.repository.as_ref());
         let same = |known: &&Repository| {
@@ -182,7 +182,11 @@ impl Job<'_> {
             Some(known) => Repository { action: action.clone(), ..known },
             None => self.bring(action, host).await?,
         };
-        let store = host.blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
+        let store = host
+            .blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| NotHad::config("this agent has no local blob store"))?;
         let (root, path) = (repository.tree.summary.root, action.path.clone());
         let read = move || -> anyhow::Result<Option<(String, Vec<u8>)>> {
             let files = tree::load(&store, &root)?;
@@ -200,7 +204,8 @@ impl Job<'_> {
             Ok(None)
         };
         let read = blocking(read).await.map_err(anyhow::Error::from).and_then(|read| read);
-        let read = read.map_err(|error| NotHad::config(format!("`{key}`: {error:#}")))?;
+        let read =
+            read.map_err(|error| NotHad::config(format!("cannot read action `{key}`: {error:#}")))?;
         let folder = match &*action.path {
             "" => repository.folder.clone(),
             path => repository.folder.join(path),
@@ -224,7 +229,11 @@ impl Job<'_> {
             false => Path::new(owner).join(repo).join(reference),
         };
         let workspace = self.state.workspace.clone();
-        let store = host.blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
+        let store = host
+            .blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| NotHad::config("this agent has no local blob store"))?;
         let tree = files.summary.root;
         let put = move || -> anyhow::Result<PathBuf> {
             let options = Materialize { owner: workspace.user(), ..Materialize::WRITABLE };
@@ -240,7 +249,7 @@ impl Job<'_> {
         };
         let put = blocking(put).await.map_err(anyhow::Error::from).and_then(|put| put);
         let folder = put.map_err(|error| {
-            NotHad::config(format!("the files of `{action}` cannot be written: {error:#}"))
+            NotHad::config(format!("cannot write the files of action `{action}`: {error:#}"))
         })?;
         if host.containers.steps.is_none() {
             self.offer_tools(action, host).await;
@@ -256,7 +265,7 @@ impl Job<'_> {
     ) -> Result<FetchedTree, NotHad> {
         if action.is_of_source() {
             let gone =
-                |why: String| NotHad::passing(format!("the source tree cannot be had: {why}"));
+                |why: String| NotHad::passing(format!("cannot fetch the source tree: {why}"));
             let source = self.state.spec.source.parse::<Digest>();
             let source = source.map_err(|error| NotHad::config(error.to_string()))?;
             let files = host.blobs.insisting().fetch_tree(&source).await;
@@ -268,13 +277,16 @@ impl Job<'_> {
             .library
             .get(action, workflow::locked(self.state.spec, action), host.blobs, &pins)
             .await?;
-        let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
-        self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
+        let (commit, from) = (&had.commit, if had.fetched { "downloaded" } else { "cached" });
+        self.log_line(&format!(
+            "Action repository '{owner}/{repo}@{reference}' (SHA:{commit}), {from}"
+        ));
         if let Some(why) = &had.unconfirmed {
             self.annotate(
                 "warning",
                 &format!(
-                    "`{owner}/{repo}@{reference}` is what it was last time: commit {commit} ({why})"
+                    "cannot resolve `{owner}/{repo}@{reference}`, so using the last known commit \
+                     {commit} ({why})"
                 ),
             );
         }
@@ -306,7 +318,7 @@ impl Job<'_> {
             io::ErrorKind::NotADirectory => {
                 NotHad::config(format!("`{name}` is a file{NO_FOLDER}"))
             }
-            _ => NotHad::config(format!("`{name}`: {error}")),
+            _ => NotHad::config(format!("cannot read action `{name}`: {error}")),
         })?;
         prepare(
             &name,
@@ -358,12 +370,15 @@ fn prepare(
         let hint = match repository {
             Some(it) if is_yaml(&it.action.path) => NO_FOLDER,
             Some(_) => "",
-            None if name.contains('@') => ": a `./path` takes no version",
+            None if name.contains('@') => "; a local action (`./path`) cannot have an `@version`",
             None => {
-                ": is it spelt so, counted from the workspace, and was the source checked out before this step?"
+                "; did you forget to run actions/checkout first? The path is relative to the \
+                 workspace"
             }
         };
-        return Err(NotHad::config(format!("`{name}` has no `action.yml`{hint}")));
+        return Err(NotHad::config(format!(
+            "cannot find `action.yml`, `action.yaml` or `Dockerfile` in `{name}`{hint}"
+        )));
     };
     let image = IMAGE_FILES.into_iter().find(|file| Path::new(&path).ends_with(file));
     let file = match repository.as_ref().map(|it| &it.action).filter(|it| !it.is_of_source()) {

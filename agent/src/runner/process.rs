@@ -33,7 +33,7 @@ pub(super) async fn run_under(
     cancel: &CancellationToken,
 ) -> Executed {
     prepare_files(state.workspace)
-        .map_err(|error| not_done("the step's files cannot be made", error))?;
+        .map_err(|error| not_done("cannot create the step's environment files", error))?;
     let timeout = command.timeout;
     let end = match supervisor.run(command, output, cancel).await {
         Ok(exit) => end_of(exit, timeout),
@@ -45,7 +45,7 @@ pub(super) async fn run_under(
         state.workspace.keep_script();
     }
     let written = collect_files(state.workspace, is_last, |text| state.secrets.mask(text))
-        .map_err(|error| not_done("the step's files cannot be read", error))?;
+        .map_err(|error| not_done("cannot read the step's environment files", error))?;
     Ok((end, written))
 }
 

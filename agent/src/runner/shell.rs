@@ -15,13 +15,17 @@ pub(super) struct Shell {
 /// Why a `shell:` cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ShellError {
-    #[error("the shell `{0}` has no `{SCRIPT}` where the script's file would stand")]
+    #[error(
+        "invalid shell `{0}`: a custom shell must contain `{SCRIPT}` as the placeholder for the \
+         script file"
+    )]
     NoScript(String),
     #[error(
-        "the shell `{0}` is not on Linux: use bash, sh, python, pwsh or a command with `{SCRIPT}`"
+        "shell `{0}` is not available on Linux; use bash, sh, python, pwsh or a custom command \
+         that contains `{SCRIPT}`"
     )]
     NotHere(String),
-    #[error("the shell is empty")]
+    #[error("`shell` must not be empty")]
     Empty,
 }
 

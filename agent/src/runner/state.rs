@@ -135,7 +135,7 @@ impl World for StepWorld<'_> {
             return hash.clone();
         }
         hashes.wanted = Some(patterns.to_vec());
-        Err("hashFiles: the files are not read yet".to_owned())
+        Err("hashFiles: the files have not been hashed yet".to_owned())
     }
 }
 
@@ -340,9 +340,12 @@ impl<'a> JobState<'a> {
             return Ok(text.value.clone());
         }
         match self.value(text, contexts)? {
-            Value::Object(_) => Err(self.error(text, "a mapping is no text: say `toJSON(…)`")),
+            Value::Object(_) => {
+                Err(self.error(text, "expected a string, found a mapping; use `toJSON(…)`"))
+            }
             Value::Array(_) => {
-                Err(self.error(text, "a list is no text: say `join(…)` or `toJSON(…)`"))
+                Err(self
+                    .error(text, "expected a string, found a list; use `join(…)` or `toJSON(…)`"))
             }
             value => Ok(value.to_text()),
         }

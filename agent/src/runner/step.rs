@@ -41,7 +41,7 @@ pub(super) async fn execute(
         match end.exit.filter(|exit| !exit.succeeded()) {
             None => output.error(&end.message),
             // No annotation: whoever shows those says how the step ended.
-            Some(_) if end.message.starts_with("exit code") => {
+            Some(_) if end.is_plain_exit => {
                 output.line(&format!("{PROCESS_FAILED} {}.", end.message));
             }
             Some(_) => output.line(&format!("##[error]{}", end.message)),
@@ -59,12 +59,12 @@ pub(super) async fn execute(
         && let Some(limit_mib) = exit.out_of_memory_mib
     {
         let what = out_of_memory(limit_mib);
-        output.line(&format!("##[warning]a process was killed, and the step went on: {what}"));
+        output.line(&format!("##[warning]a process was killed, but the step continued: {what}"));
     }
     if let Some(most) = end.exit.and_then(|exit| exit.out_of_processes) {
         output.warning(&format!(
-            "processes could not be started: a job may have {most} at once here, threads too; \
-             start fewer, or the agent with more `--processes-per-job`"
+            "some processes could not start because the job reached this agent's limit of {most} \
+             processes and threads; start fewer, or raise the agent's `--processes-per-job`"
         ));
     }
     end.said = output.finish();
@@ -82,7 +82,7 @@ async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
     }
     match (&given.step.kind, call) {
         (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
-            Err(StepEnd::failure("it runs nothing"))
+            Err(StepEnd::failure("the step has nothing to run"))
         }
         (_, Some(call)) => {
             begin_processes(work.state, mark_of(work.state, given, call.parts())).await;
@@ -231,7 +231,7 @@ async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
     let file = state
         .workspace
         .put_shared(&name, text.as_bytes(), false)
-        .map_err(|error| not_done("the script cannot be written", error))?;
+        .map_err(|error| not_done("cannot write the step's script file", error))?;
     let argv = script.shell.argv(&path_text(&file));
     let env = environment(&work);
     run_process(work, (argv, env, &script.working_directory)).await

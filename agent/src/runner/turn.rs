@@ -137,7 +137,7 @@ impl Job<'_> {
             Ok(Ok(None)) => StepEnd::skipped(),
             Ok(Ok(Some((given, problem)))) => {
                 if let Some(problem) = problem {
-                    self.warn(place, &format!("the step has no time limit: {problem}"));
+                    self.warn(place, &format!("ignoring the step's `timeout-minutes`: {problem}"));
                 }
                 let running = v1::step_progress::Status::Running;
                 if place.is_the_jobs() {
@@ -169,7 +169,7 @@ impl Job<'_> {
     pub(super) async fn continues(&mut self, place: &Place, step: &StepSpec) -> bool {
         let continues = self.state.evaluate(|state| continues(state, step)).await;
         continues.unwrap_or_else(|error| {
-            self.warn(place, &format!("the step's failure counts: {error}"));
+            self.warn(place, &format!("ignoring the step's `continue-on-error`: {error}"));
             false
         })
     }
@@ -333,8 +333,8 @@ fn continues(state: &JobState<'_>, step: &StepSpec) -> Result<bool, TextError> {
     match state.value(text, &state.contexts(&env, &step.id))? {
         Value::Bool(continues) => Ok(continues),
         other if other.to_text().trim().eq_ignore_ascii_case("true") && !takes_text => {
-            let why =
-                "`continue-on-error` is the text `true`, which GitHub refuses: say `fromJSON(…)`";
+            let why = "expected a boolean, found the string `true`, which GitHub also rejects; \
+                convert it with `fromJSON(…)`";
             Err(state.error(text, why))
         }
         other => Ok(other.to_text().trim().eq_ignore_ascii_case("true")),
@@ -382,7 +382,10 @@ pub(super) fn timeout_of(
         // GitHub takes 0 as none.
         Some(0.0) => Ok(None),
         _ => Err(state
-            .error(text, &format!("`timeout-minutes` is `{}`, want a number", value.to_text()))
+            .error(
+                text,
+                &format!("expected a positive number of minutes, found `{}`", value.to_text()),
+            )
             .to_string()),
     }
 }

@@ -122,7 +122,7 @@ fn commands_that_would_be_dangerous_fail_the_step() {
     let said = run("::set-env name=PATH::/evil\n").1;
     assert!(said.errors[0].contains("disabled"), "{said:?}");
     let said = run("::stop-commands::error\n").1;
-    assert!(said.errors[0].contains("cannot be a token"), "{said:?}");
+    assert!(said.errors[0].contains("invalid token"), "{said:?}");
 }
 
 #[test]

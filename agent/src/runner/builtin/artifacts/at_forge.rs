@@ -79,23 +79,27 @@ impl AtForge {
         if self.list().await?.iter().any(|it| it.name == name) {
             anyhow::ensure!(
                 replaces,
-                "this run has one of that name: give each its own, or say `overwrite: true`"
+                "an artifact with this name already exists in this run; use a unique name or set \
+                 `overwrite: true`"
             );
             self.call("DeleteArtifact", json!({"name": name})).await?;
         }
         if taken.files == 0 {
             return Ok(artifact_of(name, taken));
         }
-        let store = blobs.local().cloned().context("no local store")?;
+        let store = blobs.local().cloned().context("this agent has no local blob store")?;
         let (root, scratch) = (taken.root, self.scratch.clone());
         let pack = move || {
             let digest = zipped::pack(&store, &root, &scratch)?;
             let file = store.open_blob(DigestFunction::Blake3, &digest)?;
-            anyhow::Ok((file.context("its archive is gone")?, digest.size))
+            anyhow::Ok((
+                file.context("the archive is missing from the agent's blob store")?,
+                digest.size,
+            ))
         };
         let (mut archive, size) = blocking(pack).await??;
         let made = self.call("CreateArtifact", json!({"name": name, "version": 4})).await?;
-        let url = made["signedUploadUrl"].as_str().context("the forge names no place for it")?;
+        let url = made["signedUploadUrl"].as_str().context("the forge returned no upload URL")?;
         // Forgejo keeps the blocks of all of a run's artifacts in one folder, by their ids.
         let own = steading_base::random();
         let (mut hash, mut list) = (Sha256::new(), String::new());
@@ -123,7 +127,7 @@ impl AtForge {
     /// Puts its files into the store, and answers it as one of the farm's.
     pub(super) async fn bring(&self, blobs: &Blobs, name: &str) -> anyhow::Result<v1::Artifact> {
         let signed = self.call("GetSignedArtifactURL", json!({"name": name})).await?;
-        let url = signed["signedUrl"].as_str().context("the forge names no place of it")?;
+        let url = signed["signedUrl"].as_str().context("the forge returned no download URL")?;
         let got = request(Method::GET, url)?.timeout(TRANSFER_MAX).send().await;
         let mut got = got.and_then(|it| it.error_for_status()).map_err(|it| it.without_url())?;
         let (mut archive, mut size) = (tempfile::tempfile_in(&self.scratch)?, 0);
@@ -131,12 +135,12 @@ impl AtForge {
             size += bytes.len() as u64;
             anyhow::ensure!(
                 size <= ARCHIVE_BYTES_MAX,
-                "it has more than {ARCHIVE_BYTES_MAX} bytes"
+                "the archive exceeds {ARCHIVE_BYTES_MAX} bytes"
             );
             archive = blocking(move || archive.write_all(&bytes).map(|()| archive)).await??;
         }
         archive.rewind()?;
-        let store = blobs.local().cloned().context("no local store")?;
+        let store = blobs.local().cloned().context("this agent has no local blob store")?;
         Ok(artifact_of(name, &blocking(move || zipped::unpack(&store, archive)).await??))
     }
 

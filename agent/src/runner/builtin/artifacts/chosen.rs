@@ -27,14 +27,14 @@ pub(super) enum ChosenError {
     Pattern(#[from] PatternError),
     #[error(transparent)]
     Tree(#[from] TreeError),
-    #[error("`archive: false` is for one file, and {0} were found")]
+    #[error("`archive: false` requires a single file, but `path` matches {0} files")]
     Several(usize),
-    #[error("`{}` cannot be opened", .path.display())]
+    #[error("cannot open `{}`", .path.display())]
     Open { path: PathBuf, source: std::io::Error },
     #[error(
-        "the name of `{}` has a {character:?}, which not every file system allows: rename it, or \
-         put it into an archive (`\"`, `:`, `<`, `>`, `|`, `*`, `?` and line ends are refused, as \
-         on GitHub)", .path.escape_debug()
+        "the path `{}` contains {character:?}, which some file systems do not allow; rename the \
+         file or put it in an archive (as on GitHub, `\"`, `:`, `<`, `>`, `|`, `*`, `?` and line \
+         breaks are rejected)", .path.escape_debug()
     )]
     Name { path: String, character: char },
     #[error("{0}")]
@@ -293,7 +293,7 @@ mod tests {
 
         std::fs::write(all.join("14/index.js"), "").unwrap();
         let error = take().expect_err("there is no end of ways").to_string();
-        assert!(error.starts_with("links lead to more than 10000 folders"), "{error}");
+        assert!(error.starts_with("followed symlinks to more than 10000 directories"), "{error}");
     }
 
     struct Made {

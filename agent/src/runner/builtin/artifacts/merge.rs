@@ -22,11 +22,12 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
         found.retain(|artifact| artifact.name != name);
     }
     if found.is_empty() {
-        return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
+        return Err(StepEnd::failure(format!("No artifacts found matching pattern '{text}'")));
     }
     // Until it is uploaded, whatever else needs room.
     let blobs = host.blobs.keeping().insisting();
-    let failed = |error: &dyn std::fmt::Display| cache_end(&format!("merge: {error}"));
+    let failed =
+        |error: &dyn std::fmt::Display| cache_end(&format!("cannot merge artifacts: {error}"));
     let (mut trees, mut roots) = (Vec::new(), Vec::new());
     for artifact in &found {
         let artifact = bring(state, &blobs, artifact).await?;
@@ -36,7 +37,8 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
         );
         roots.push((artifact.name.clone(), root));
     }
-    let store = blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?;
+    let store =
+        blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?;
     let join = move || {
         let mut all = Folder::default();
         for (name, root) in roots {
@@ -56,13 +58,17 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     drop(trees);
     if joined.files == 0 {
         let why = format!(
-            "what matches `{text}` has no files but hidden ones: set `include-hidden-files`"
+            "the artifacts matching `{text}` contain only hidden files; set \
+             `include-hidden-files: true` to merge them"
         );
         return Err(StepEnd::failure(why));
     }
     let done = keep(state, host, (&name, &joined, false), None, output).await?;
     if removes {
-        let store = blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?;
+        let store = blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| cache_end("this agent has no local blob store"))?;
         let nothing = move || save(&store, &Folder::default());
         let nothing = state.blocking(nothing).await.map_err(|error| failed(&error))?;
         let root = nothing.map_err(|error| failed(&error))?.root;

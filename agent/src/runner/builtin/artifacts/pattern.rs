@@ -14,13 +14,12 @@ const REGEX_BYTES_MAX: usize = 128 << 10;
 /// Steps that it may go back on one name.
 const BACKTRACKS_MAX: usize = 20_000;
 
-const TOO_MUCH: &str = "it stands for too much";
+const TOO_MUCH: &str = "the pattern is too long or too complex";
 
 /// Those that the pattern means. `!` at its beginning is always that of `all but`, also before a bracket, which
 /// then is one.
 pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, String> {
-    let unusable =
-        |why: &dyn std::fmt::Display| format!("the pattern `{text}` cannot be used: {why}");
+    let unusable = |why: &dyn std::fmt::Display| format!("invalid pattern `{text}`: {why}");
     let rest = text.trim_start_matches('!');
     let all_but = (text.len() - rest.len()) % 2 == 1;
     let [plain, hidden] = regexes(rest).map_err(|why| unusable(&why))?.map(|any| {
@@ -68,7 +67,7 @@ fn regex_of(glob: &str) -> Result<String, &'static str> {
             && let Some((parts, after)) = bracketed(rest, ['(', '|', ')'])
         {
             if parts.iter().any(|part| part.contains("!(")) {
-                return Err("`!(…)` within another bracket is not supported");
+                return Err("`!(…)` inside another group is not supported");
             }
             let any = parts.into_iter().map(regex_of).collect::<Result<Vec<_>, _>>()?.join("|");
             let after = regex_of(after)?;

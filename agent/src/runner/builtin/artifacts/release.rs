@@ -28,7 +28,7 @@ pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -
     let (name, path, image, hidden) =
         (text("name"), text("path"), text("image"), flag(with, "include-hidden-files", false)?);
     if name.is_empty() || path.is_empty() == image.is_empty() {
-        return Err(failed("want a `name`, and either `path` or `image`"));
+        return Err(failed("set `name` and exactly one of `path` and `image`"));
     }
     // What `docker build` prints may have a tag before the digest.
     let image = match image.split_once('@') {
@@ -39,13 +39,13 @@ pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -
         None if image.is_empty() => String::new(),
         None => {
             return Err(failed(&format!(
-                "`{image}` is a tag, which can move: want `REPOSITORY@sha256:…`"
+                "`{image}` is a mutable tag; expected an image digest, `REPOSITORY@sha256:…`"
             )));
         }
     };
     let attaches = !image.is_empty() && flag(with, "attach", true)?;
     if attaches && registry(&mut work, &["has", &image]).await?.trim() != "yes" {
-        return Err(failed(&format!("its registry does not have `{image}`: push it first")));
+        return Err(failed(&format!("image `{image}` not found in the registry; push it first")));
     }
     let mut request = v1::MakeReleaseRequest {
         lease: Some(work.host.lease),
@@ -115,7 +115,7 @@ async fn upload(
         .map_err(|error| failed(&error.to_string()))?;
     let (blobs, stop) = (work.host.blobs.keeping().insisting(), CancellationToken::new());
     let (store, _stopped) = (
-        blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?,
+        blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?,
         stop.clone().drop_guard(),
     );
     let taken = work
@@ -133,7 +133,7 @@ async fn upload(
     blobs
         .upload_tree(&taken.root)
         .await
-        .map_err(|error| cache_end(&format!("the release cannot be stored: {error}")))?;
+        .map_err(|error| cache_end(&format!("cannot store the release: {error}")))?;
     Ok(taken)
 }
 
@@ -145,7 +145,7 @@ fn told(work: &mut Work<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEn
         false,
     );
     let file =
-        file.map_err(|error| failed(&format!("its provenance cannot be written: {error}")))?;
+        file.map_err(|error| failed(&format!("cannot write the provenance file: {error}")))?;
     work.output.line(&format!("release-{} `{}`: {}", it.number, it.name, it.digest));
     let image =
         if it.image.is_empty() { String::new() } else { format!("{}@{}", it.image, it.digest) };
@@ -170,10 +170,7 @@ async fn registry(work: &mut Work<'_, '_, '_>, words: &[&str]) -> Result<String,
         is_quiet: true,
         cancel: work.cancel,
     };
-    work.run(start).await.map_err(|end| StepEnd {
-        message: format!("steading/release: the registry: {}", end.message),
-        ..end
-    })
+    work.run(start).await.map_err(|end| end.context("steading/release: registry request failed"))
 }
 
 async fn until<T>(
@@ -188,7 +185,9 @@ async fn until<T>(
 
 fn refused(status: Status) -> StepEnd {
     match status.code() {
-        tonic::Code::Unimplemented => failed("the coordinators are too old for releases"),
+        tonic::Code::Unimplemented => {
+            failed("the coordinators do not support releases; upgrade them")
+        }
         _ => failed(status.message()),
     }
 }

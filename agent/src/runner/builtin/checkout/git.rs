@@ -69,16 +69,18 @@ impl Git<'_, '_> {
             return end;
         }
         if self.checkout.ssh.is_some() {
-            end.message += " (the log says why; `ssh-key` wants the program `ssh`, and for another server than github.com `ssh-known-hosts`)";
+            end.message += " (see the log; `ssh-key` requires the `ssh` binary, and \
+                `ssh-known-hosts` for servers other than github.com)";
         } else if self.checkout.origin.is_some() && !has_token {
-            end.message += " (the log says why; if the repository is private, it wants a `token` or the secret GITHUB_TOKEN)";
+            end.message += " (see the log; a private repository requires the `token` input or \
+                the GITHUB_TOKEN secret)";
         }
         end
     }
 
     pub(super) async fn pause(&mut self) {
         let pause = if self.host.library.is_patient() { PATIENT_PAUSE } else { FETCH_PAUSE };
-        self.output.line(&format!("again in {} seconds", pause.as_secs()));
+        self.output.line(&format!("Waiting {} seconds before trying again", pause.as_secs()));
         let _ = self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 
@@ -142,12 +144,11 @@ impl Git<'_, '_> {
                     !word.starts_with('-')
                         && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')
                 });
-                let message = format!("git {}: {}", what.unwrap_or(&""), end.message);
-                Err(StepEnd { message, ..end })
+                Err(end.context(&format!("git {}", what.unwrap_or(&""))))
             }
             Err(SupervisorError::NotStarted { reason, .. }) => Err(config(&format!(
-                "actions/checkout needs git here, for what the run did not bring along, and it \
-                 cannot be started ({reason}): install git {}",
+                "actions/checkout: cannot run git ({reason}), which is needed for content that \
+                 is not in the run's source; install git {}",
                 if self.is_contained { "in the job's image" } else { "on this agent" }
             ))),
             Err(error) => Err(StepEnd::lost(error)),

@@ -70,12 +70,15 @@ impl Checkout {
         let plain = |part: &&str| !["", ".", "..", ".git"].contains(part) && !part.starts_with('-');
         if given.is_some() && (parts.len() != 2 || !parts.iter().all(plain)) {
             return Err(config(&format!(
-                "actions/checkout: `repository` is `{repository}`, want owner/name"
+                "actions/checkout: invalid `repository`: expected `owner/name`, found \
+                 `{repository}`"
             )));
         }
         let git_ref = input(with, "ref").unwrap_or_default();
         if git_ref.starts_with('-') || git_ref.contains(char::is_whitespace) {
-            return Err(config(&format!("actions/checkout: `ref: {git_ref}` is no ref")));
+            return Err(config(&format!(
+                "actions/checkout: invalid `ref`: `{git_ref}` is not a valid Git ref"
+            )));
         }
         let token =
             input(with, "token").map(str::to_owned).or_else(|| state.secrets.named("GITHUB_TOKEN"));
@@ -93,8 +96,10 @@ impl Checkout {
             && is_of_a_fork(&state.spec.contexts["github"], &repository, git_ref)
         {
             return Err(config(&format!(
-                "actions/checkout: `{repository}` at `{git_ref}` is the code of a fork's pull request, and this event has \
-                 the secrets of its target: use `pull_request`, or say `allow-unsafe-pr-checkout: true` where nothing runs that code"
+                "actions/checkout: refusing to check out fork pull request code (`{repository}` \
+                 at `{git_ref}`) because this event has access to the base repository's secrets; \
+                 use the `pull_request` event, or set `allow-unsafe-pr-checkout: true` if no \
+                 step runs that code"
             )));
         }
         let is_the_runs = own && (ours || git_ref.is_empty());
@@ -122,8 +127,8 @@ impl Checkout {
             own && repository.starts_with("local/") && known.is_none() && server.is_none();
         if is_nowhere && !is_the_runs {
             return Err(config(&format!(
-                "actions/checkout: the source has no remote to fetch `{git_ref}` from: add one, \
-                 or check that out and run again"
+                "actions/checkout: cannot fetch `{git_ref}` because the source repository has no \
+                 remote; add a remote, or check out that ref locally and run again"
             )));
         }
         let server = server.unwrap_or(forge);
@@ -271,7 +276,7 @@ fn destination(workspace: &Path, path: &str) -> Result<PathBuf, StepEnd> {
 }
 
 pub(super) fn leaves(path: &Path) -> StepEnd {
-    config(&format!("actions/checkout: `path: {}` leaves the workspace", path.display()))
+    config(&format!("actions/checkout: `path: {}` is outside the workspace", path.display()))
 }
 
 pub(super) fn config(message: &str) -> StepEnd {

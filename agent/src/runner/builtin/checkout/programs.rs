@@ -17,7 +17,8 @@ use crate::uses::stays;
 const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
 const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
-const BRING: &str = "write its inputs into a checkout of the workflow's own file, and start the run from a clone that has that history, so that it comes along";
+const BRING: &str = "to include the history in the run's source, set the checkout inputs in the \
+    workflow file itself and start the run from a clone that has that history";
 
 /// What git says where origin has a branch `fix/a`, and the run's is `fix`: 2.39 of packed refs only the first, 2.56 only the second.
 const CLASH: [&str; 2] = ["exists; cannot create", "some local refs could not be updated"];
@@ -44,9 +45,10 @@ pub(super) async fn run(
     if checkout.elsewhere.is_none() && (!more && !lacks_history || state.spec.git.is_empty()) {
         return match checkout.sparse.is_empty() {
             true => Ok(Outputs::new()),
-            false => {
-                Err(config("actions/checkout: `sparse-checkout` needs a source with a `.git`"))
-            }
+            false => Err(config(
+                "actions/checkout: `sparse-checkout` requires the run's source to include a Git \
+                 repository",
+            )),
         };
     }
     if state.spec.steps.iter().any(|step| step.cache.is_some()) {
@@ -123,7 +125,7 @@ async fn check_out(
     let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
-    git.output.line(&format!("{} at {commit}", checkout.repository));
+    git.output.line(&format!("Checked out {} at {commit}", checkout.repository));
     Ok(vec![("ref".to_owned(), named), ("commit".to_owned(), commit)])
 }
 
@@ -276,11 +278,14 @@ impl Git<'_, '_> {
                 Ok(_) => break,
                 Err(end) if !refused(&end) => return Err(end),
                 Err(_) if !insists || is_final(&self.complaint) => {
-                    self.output.warning(&format!("the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: {BRING}"));
+                    self.output.warning(&format!(
+                        "the checkout has less history or fewer tags than requested, and git \
+                         cannot fetch the rest; {BRING}"
+                    ));
                     break;
                 }
                 Err(end) if left == 0 => {
-                    return Err(StepEnd { message: format!("{}: {BRING}", end.message), ..end });
+                    return Err(StepEnd { message: format!("{}; {BRING}", end.message), ..end });
                 }
                 Err(_) => self.pause().await,
             }
@@ -301,7 +306,9 @@ impl Git<'_, '_> {
         let there = |full: &String| told.lines().any(|line| line.split('\t').nth(1) == Some(full));
         let repository = &self.checkout.repository;
         names.into_iter().find(there).ok_or_else(|| {
-            config(&format!("actions/checkout: `{repository}` has no branch and no tag `{name}`"))
+            config(&format!(
+                "actions/checkout: no branch or tag named `{name}` found in `{repository}`"
+            ))
         })
     }
 
@@ -310,7 +317,7 @@ impl Git<'_, '_> {
         let branch = told.lines().find_map(|line| line.strip_prefix("ref: ")?.split('\t').next());
         branch.map(str::to_owned).ok_or_else(|| {
             let repository = &self.checkout.repository;
-            config(&format!("actions/checkout: `{repository}` has no default branch: name a `ref`"))
+            config(&format!("actions/checkout: `{repository}` has no default branch; set `ref`"))
         })
     }
 
@@ -355,7 +362,10 @@ impl Git<'_, '_> {
                 if !refused(&end) {
                     return Err(end);
                 }
-                self.output.line("all large files came along, so it goes on without the forge's");
+                self.output.line(
+                    "`git lfs pull` failed; continuing because the run's source already includes \
+                     all LFS files",
+                );
             }
         }
         let recursive: &[&str] = match self.checkout.submodules {

@@ -37,7 +37,9 @@ pub(super) fn write(state: &JobState<'_>, checkout: &Checkout) -> Result<(), Ste
             text.as_bytes(),
             true,
         );
-        put.map_err(|error| StepEnd::failure(format!("`ssh-key` cannot be kept: {error}")))?;
+        put.map_err(|error| {
+            StepEnd::failure(format!("cannot write the `ssh-key` files: {error}"))
+        })?;
     }
     Ok(())
 }
@@ -49,7 +51,7 @@ pub(super) fn forget(state: &JobState<'_>, checkout: &Checkout) -> Result<(), St
     }
     let beginning = format!("{}-", stem(checkout));
     let removed = Workspace::remove_shared(state.workspace.root(), |it| it.starts_with(&beginning));
-    removed.map_err(|error| StepEnd::failure(format!("an `ssh-key` cannot be removed: {error}")))
+    removed.map_err(|error| StepEnd::failure(format!("cannot remove the `ssh-key` files: {error}")))
 }
 
 /// Another one for each key: a step may have moved an earlier checkout out of this folder.

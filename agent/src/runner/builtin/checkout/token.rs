@@ -74,7 +74,7 @@ pub(super) fn stem(checkout: &Checkout) -> String {
 }
 
 fn failed(error: impl std::fmt::Display) -> StepEnd {
-    StepEnd::failure(format!("the token cannot be kept: {error}"))
+    StepEnd::failure(format!("cannot write the Git credentials file: {error}"))
 }
 
 /// The line of a request that holds the token, if there is one and a server to take it.
