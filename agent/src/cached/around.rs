@@ -25,6 +25,7 @@ use super::home::{OWN, PACKAGES};
 use super::left::{Left, is_temporary, places};
 use super::platform::{OF_JOBS, Platform, asked_beside};
 use super::said::{self, Names, says_whole, whole_word};
+use super::why::{BESIDE_WORKSPACE, SEEN_IN};
 use super::{CachedError, Request, secrets};
 use crate::mask::Search;
 use crate::sandbox::HOME;
@@ -125,8 +126,8 @@ impl Around {
     /// For people.
     pub(super) fn name(&self) -> String {
         match self.place {
-            "above" => "what stands beside the workspace".to_owned(),
-            _ => format!("what the step sees in `{}`", self.seen.display()),
+            "above" => BESIDE_WORKSPACE.to_owned(),
+            _ => format!("{SEEN_IN} `{}`", self.seen.display()),
         }
     }
 
@@ -164,7 +165,11 @@ pub(super) fn around(
             return Ok((all, said));
         }
     }
-    Err(CachedError::Unfit("what it calls in RUNNER_TEMP leads to ever more there".to_owned()))
+    Err(CachedError::Unfit(
+        "the step calls a chain of scripts in `RUNNER_TEMP` that is too long to follow; move the \
+         scripts into the workspace"
+            .to_owned(),
+    ))
 }
 
 fn take_in(
@@ -193,7 +198,7 @@ fn take_in(
         };
         if let Some((path, program)) = READ_BY.iter().find(reads) {
             return Err(CachedError::Unfit(format!(
-                "`{program}` may want `~/{path}`, which no cached step sees"
+                "`{program}` may read `~/{path}`, which is hidden from cached steps"
             )));
         }
         let unfit = |error: PatternError| CachedError::Unfit(error.to_string());
@@ -240,7 +245,8 @@ fn take_in(
         let is_wanted = |path: &&String| has_network || is_said(path);
         if let Some(path) = wanted.or_else(|| look.masked.iter().find(is_wanted)) {
             return Err(CachedError::Unfit(format!(
-                "it may want `{}`, which is too large to be copied for it, or holds a secret",
+                "the step may need `{}`, which is too large to copy into the sandbox or contains a \
+                 secret",
                 seen.join(&*os(path)).display()
             )));
         }
@@ -252,16 +258,15 @@ fn take_in(
         let left = large.iter().chain(&look.masked);
         if left.clone().any(|path| search.finds_in(path.as_bytes())) {
             let seen = seen.display();
-            return Err(CachedError::Unfit(format!(
-                "something in `{seen}` is named like a secret"
-            )));
+            return Err(CachedError::Unfit(format!("a file name in `{seen}` contains a secret")));
         }
         let is_there =
             |path: &&str| is_home && fs::symlink_metadata(dir.place().join(path)).is_ok();
         let credentials: Vec<&str> = CREDENTIALS.into_iter().filter(is_there).collect();
         if let Some(path) = credentials.iter().find(|it| has_network && OF_FETCHES.contains(it)) {
-            let why = "what it fetches may need";
-            return Err(CachedError::Unfit(format!("{why} `~/{path}`, which no cached step sees")));
+            return Err(CachedError::Unfit(format!(
+                "the step's downloads may need `~/{path}`, which is hidden from cached steps"
+            )));
         }
         let hidden = left.clone().map(String::as_str).chain(credentials);
         // One may be too large and hold a secret, too.

@@ -77,7 +77,7 @@ impl Claims {
         let decision = match answer {
             Ok(answer) => answer.decision,
             Err(status) => {
-                tracing::warn!(%action, %status, "claim not decided, the step is executed without");
+                tracing::warn!(%action, %status, "claim failed; the result will not be cached");
                 return Decided::Unclaimed;
             }
         };
@@ -103,7 +103,7 @@ impl Claims {
             client.resolve_claim(request).await
         });
         if let Err(status) = tell.await {
-            tracing::warn!(%action, %status, "claim not resolved");
+            tracing::warn!(%action, %status, "cannot resolve the claim on the step");
         }
     }
 }

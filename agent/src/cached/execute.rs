@@ -225,7 +225,7 @@ impl Desk {
             let path = self.path(name);
             fs::create_dir_all(&path).map_err(io_error("create", &path))?;
             fs::set_permissions(&path, fs::Permissions::from_mode(mode))
-                .map_err(io_error("open up", &path))?;
+                .map_err(io_error("set the permissions of", &path))?;
         }
         for (_, name) in COMMAND_FILES {
             let path = self.path("commands").join(name);
@@ -272,7 +272,7 @@ impl Desk {
             let Some(inside) = inside else { continue };
             Dir::open(&home)
                 .and_then(|home| home.make_beneath(inside, self.owner))
-                .map_err(io_error("make a place for tools in", &home))?;
+                .map_err(io_error("create a mount point for tools in", &home))?;
         }
         let (inside, own) = (Path::new(&request.working_directory), request.workspace.dir());
         let place = own.canonicalize().map(|own| own.join(inside));
@@ -282,7 +282,7 @@ impl Desk {
             // Nothing that was declared may be in it.
             Dir::open(&workspace)
                 .and_then(|workspace| workspace.make_beneath(inside, self.owner))
-                .map_err(io_error("make the working directory in", &workspace))?;
+                .map_err(io_error("create the working directory in", &workspace))?;
         }
         for (at, tool) in key.tools_of_job.iter().enumerate() {
             let dir = self.path(&format!("path-{at}"));
@@ -292,8 +292,9 @@ impl Desk {
         let copied = Copied::look_at(&workspace, &key.input_folder, self.closed)
             .map_err(io_error("read", &workspace))?;
         // Where the kernel watches no more, nobody would know.
-        let unknown =
-            |error| CachedError::Unseen(format!("nobody can tell if it asks git: {error}"));
+        let unknown = |error| {
+            CachedError::Unseen(format!("cannot monitor whether the step uses Git: {error}"))
+        };
         let git = key.git().map(|git| (git, self.path("git")));
         if let Some((git, copy)) = &git {
             fs::copy(git, copy).map_err(io_error("copy", git))?;
@@ -315,7 +316,9 @@ impl Desk {
         }
         let hidden = Hidden::place(&request.workspace, &key.around, &shown, &self.dir, self.owner)
             .map_err(|error| {
-                CachedError::Unseen(format!("nobody can tell what it asks for: {error}"))
+                CachedError::Unseen(format!(
+                    "cannot monitor which files the step accesses: {error}"
+                ))
             })?;
         Ok((copied, decoys, hidden))
     }
@@ -324,7 +327,8 @@ impl Desk {
     fn give(&self, path: &Path) -> Result<(), CachedError> {
         match self.owner {
             Some((uid, gid)) => {
-                Ok(chown(path, Some(uid), Some(gid)).map_err(io_error("give away", path))?)
+                Ok(chown(path, Some(uid), Some(gid))
+                    .map_err(io_error("change the owner of", path))?)
             }
             None => Ok(()),
         }
@@ -409,7 +413,10 @@ impl Desk {
             })
         });
         if is_behind {
-            let why = format!("a link of this job is where it sees `{}`", target.display());
+            let why = format!(
+                "cannot mount `{}` in the sandbox because the job created a symlink on that path",
+                target.display()
+            );
             return Err(CachedError::Unfit(why));
         }
         Ok(())
@@ -464,7 +471,10 @@ impl Desk {
             let Some(file) = open_left(&path) else { return Ok(bytes) };
             let read = file.take(COMMAND_FILE_BYTES_MAX).read_to_end(&mut bytes);
             if read.map_err(io_error("read", &path))? as u64 == COMMAND_FILE_BYTES_MAX {
-                let why = format!("it tells its job more than {COMMAND_FILE_BYTES_MAX} bytes");
+                let why = format!(
+                    "the step wrote {COMMAND_FILE_BYTES_MAX} bytes or more to an environment file \
+                     such as `GITHUB_OUTPUT`"
+                );
                 return Err(CachedError::Unfit(why));
             }
             Ok(replace_path(&bytes, &workspace.to_string_lossy(), &seen.to_string_lossy())

@@ -55,7 +55,8 @@ pub(super) fn fetched(
             if above.any(|above| workspace.outside(above).is_symlink()) {
                 let seen = seen.display();
                 return Err(CachedError::Unfit(format!(
-                    "`{seen}` on PATH is behind a link, and no cached step sees where that leads"
+                    "PATH entry `{seen}` goes through a symlink whose target is hidden from cached \
+                     steps; put the real directory on PATH"
                 )));
             }
             continue;

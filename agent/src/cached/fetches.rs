@@ -49,8 +49,8 @@ const OF_THE_HOME: [&str; 3] = ["npm", "pnpm", "yarn"];
 pub(super) fn needs_network(request: &Request) -> Option<String> {
     let fetch = fetches(&request.script).filter(|_| request.spec.network_max_age_s.is_none())?;
     Some(format!(
-        "`{fetch}` needs the network, which a cached step has not unless it says so: with \
-         `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
+        "`{fetch}` needs network access, which cached steps do not have by default; set `cache: \
+         {{inputs: […], outputs: […], network: true}}`"
     ))
 }
 

@@ -115,7 +115,9 @@ impl Hidden {
         };
         unused()?;
         if fs::metadata(&place).is_ok() || fs::symlink_metadata(&place)?.atime() == 0 {
-            return Err(io::Error::other("this disk does not note what is used (`noatime`)"));
+            return Err(io::Error::other(
+                "the file system does not record access times (`noatime`)",
+            ));
         }
         unused()?;
         let inode = fs::symlink_metadata(&place)?.ino();

@@ -29,7 +29,7 @@ use super::platform::{Platform, ToolQuery, Toolset, asks_git, words};
 use super::said::{self, Names};
 use super::unfit::ASKS_GIT;
 use super::variables::{Environment, is_of_the_runner, variables};
-use super::why::{LIST_OF_INPUTS, ORDER, Parts, SCRIPT, VARIABLE, short_list};
+use super::why::{LIST_OF_INPUTS, ORDER, Parts, REPOSITORY_PATHS, SCRIPT, VARIABLE, short_list};
 use super::{CachedError, Request, SideEffects, secrets};
 use crate::sandbox::Support;
 
@@ -109,7 +109,8 @@ pub(super) fn key(
     if let Some(folder) = path.elsewhere.iter().find(|it| *it == home || climbs(it)) {
         let folder = folder.display();
         return Err(CachedError::Unfit(format!(
-            "`{folder}` is on PATH, and cannot be shown to a cached step: name a folder of its own"
+            "PATH entry `{folder}` is the home directory or contains `..`, so it cannot be mounted \
+             in the sandbox; use a dedicated directory and a path without `..`"
         )));
     }
     let names = Names::new(variables.open.iter().cloned());
@@ -129,11 +130,16 @@ pub(super) fn key(
     if workspace.beneath(&inside).is_err() {
         // Outside of a cache that is told, or is behind a link.
         let inside = inside.display();
-        return Err(CachedError::Unfit(format!("its working directory `{inside}` is not there")));
+        return Err(CachedError::Unfit(format!(
+            "working directory `{inside}` does not exist or is behind a symlink"
+        )));
     }
     // Who asks for these wants them, dates and all.
     if request.spec.whole && minds_bytecode(&request.script) {
-        return Err(CachedError::Unfit("no result holds what Python compiled".to_owned()));
+        return Err(CachedError::Unfit(
+            "the step creates or removes Python bytecode (`__pycache__`), which is never cached"
+                .to_owned(),
+        ));
     }
     if !request.spec.whole {
         check_links(request, &workspace, &captured.folder)?;
@@ -418,7 +424,7 @@ fn named(request: &Request, key: &Key) -> BTreeMap<String, String> {
     parts.extend(properties.iter().map(|reapi::platform::Property { name, value }| {
         let name = match (name.strip_prefix("tool:"), name.as_str()) {
             (Some(tool), _) => format!("`{tool}` on this machine"),
-            (None, REPOSITORIES) => "where there are repositories".to_owned(),
+            (None, REPOSITORIES) => REPOSITORY_PATHS.to_owned(),
             (None, "order") => ORDER.to_owned(),
             (None, _) => format!("`{name}`"),
         };
@@ -437,7 +443,7 @@ fn check_working_directory(request: &Request) -> Result<(), CachedError> {
     if !path.starts_with('/') && path.split('/').all(|part| part != "..") {
         Ok(())
     } else if request.spec.whole {
-        Err(CachedError::Unfit(format!("it works in `{path}`, outside of the workspace")))
+        Err(CachedError::Unfit(format!("working directory `{path}` is outside the workspace")))
     } else {
         Err(CachedError::WorkingDirectory(path.clone()))
     }

@@ -14,9 +14,9 @@ pub(super) fn lack(exit: &Exit, log: &Path) -> Option<&'static str> {
     if exit.succeeded() {
         None
     } else if exit.out_of_processes.is_some() {
-        Some("it failed where no more processes could be started")
+        Some("the step failed after reaching the limit on processes")
     } else if Look::at(log).is_ok_and(|look| look.is_full()) || scan::says(log, &DISK_FULL) {
-        Some("it failed on a full disk")
+        Some("the step failed while the disk was full")
     } else {
         None
     }

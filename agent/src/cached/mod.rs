@@ -211,7 +211,7 @@ pub enum CachedError {
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
     /// The step can run like one that is not cached.
-    #[error("a masked value is in its {0}, and would be kept with the result")]
+    #[error("the step's {0} contains a secret, which must not be stored in the cache")]
     Masked(String),
     /// Likewise: why it does not fit a cache.
     #[error("{0}")]
@@ -221,15 +221,15 @@ pub enum CachedError {
     Unseen(String),
     /// It ran, and must not do so again.
     #[error(
-        "what it left cannot be kept, and it is not run again without a cache, because it may have \
-         used the network: {0}"
+        "cannot collect the step's outputs: {0}; the step was not re-run without the cache because \
+         it may have used the network"
     )]
     Spent(String),
-    #[error("`{0}` in `cache.secrets` is no secret of this job")]
+    #[error("`cache.secrets` lists `{0}`, but this job has no such secret")]
     NoSuchSecret(String),
-    #[error("the working directory `{0}` of a cached step is not a path within the workspace")]
+    #[error("invalid working directory `{0}`: a cached step must run inside the workspace")]
     WorkingDirectory(String),
-    #[error("the sandbox cannot be made: {0}")]
+    #[error("cannot create the sandbox: {0}")]
     Sandbox(String),
     #[error(transparent)]
     Io(#[from] FileError),

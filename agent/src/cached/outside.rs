@@ -106,7 +106,7 @@ pub(super) fn leads_out(
                 })?
             }
         };
-        Some(format!("the variable `{name}` leads to `{path}`, which no cached step sees"))
+        Some(format!("the variable `{name}` refers to `{path}`, which is hidden from cached steps"))
     });
     let of_link = || job.unseen_link(inputs, words, env);
     if !whole {
@@ -118,13 +118,13 @@ pub(super) fn leads_out(
         let script = job.with_places(&request.script, home);
         let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script, false));
         let path = path.or_else(|| tool_cache_in(&script))?;
-        Some(format!("it names `{path}`, which no cached step sees"))
+        Some(format!("the script refers to `{path}`, which is hidden from cached steps"))
     };
     let of_called = || {
         let called = shell_scripts(&request.script, workspace, &request.working_directory, inputs);
         called.iter().find_map(|(file, text)| {
             let path = job.unseen_of_machine(text, false).or_else(|| tool_cache_in(text))?;
-            Some(format!("`{file}` names `{path}`, which no cached step sees"))
+            Some(format!("`{file}` refers to `{path}`, which is hidden from cached steps"))
         })
     };
     of_variable
@@ -250,7 +250,8 @@ impl<'a> Job<'a> {
                 false => self.is_unseen_of_machine(&target, false) && is_run(),
             };
             if is_lost {
-                found = Some(format!("`{path}` is a link to what no cached step sees"));
+                found =
+                    Some(format!("`{path}` is a symlink whose target is hidden from cached steps"));
             }
         });
         found
@@ -259,15 +260,21 @@ impl<'a> Job<'a> {
     fn unseen_rust(&self, words: &BTreeSet<String>) -> Option<String> {
         let toolchains = self.request.workspace.seen().home.join(".rustup/toolchains");
         let is_used = RUST.iter().any(|program| words.contains(*program));
-        (is_used && self.is_unseen(&toolchains))
-            .then(|| "it runs what this job installed in `~/.rustup`".to_owned())
+        (is_used && self.is_unseen(&toolchains)).then(|| {
+            "the step uses a Rust toolchain that this job installed in `~/.rustup`, which is \
+             hidden from cached steps"
+                .to_owned()
+        })
     }
 
     /// A file of the source that says the name may never run, so that counts only where something is to be missed.
     fn unseen_tools(&self, words: &BTreeSet<String>) -> Option<String> {
         let name = TOOL_CACHE.iter().find(|name| words.contains(**name))?;
-        self.is_unseen(&self.request.workspace.seen().tools)
-            .then(|| format!("its inputs name `{name}`, which no cached step sees"))
+        self.is_unseen(&self.request.workspace.seen().tools).then(|| {
+            format!(
+                "an input file refers to `{name}`, and that directory is hidden from cached steps"
+            )
+        })
     }
 
     /// Whether such a thing is there whose path begins like this: `/tmp/part-*`.
@@ -337,7 +344,11 @@ fn of_login(request: &Request) -> Option<String> {
     let program = request.shell.first().and_then(|program| Path::new(program).file_name());
     let is_shell = program.is_some_and(|name| shells.iter().any(|shell| name == *shell));
     let is_login = is_shell && request.shell.iter().skip(1).any(is_login);
-    is_login.then(|| "its shell is one of a login, whose profile no cached step sees".to_owned())
+    is_login.then(|| {
+        "the step uses a login shell, whose profile files are hidden from cached steps; remove \
+         `-l` or `--login` from `shell`"
+            .to_owned()
+    })
 }
 
 /// A sandbox has the event and the files that steps write at places of its own, which only their variables name.
@@ -351,12 +362,13 @@ pub(super) fn check_shared(request: &Request, env: &Environment) -> Result<(), C
     for (name, path) in request.of_the_runner.iter().filter(|(name, _)| is_shared(name)) {
         let who = match env.all.iter().find(|(_, value)| value.contains(path)) {
             Some((variable, _)) => format!("the variable `{variable}`"),
-            None if request.script.contains(path) => "it".to_owned(),
+            None if request.script.contains(path) => "the script".to_owned(),
             None => continue,
         };
         let member = name.trim_start_matches("GITHUB_").to_lowercase();
         return Err(CachedError::Unfit(format!(
-            "{who} names a file by `github.{member}`, where a cached step has none: say `${name}`"
+            "{who} uses the path from `github.{member}`, which does not exist in the sandbox; use \
+             `${name}` instead"
         )));
     }
     Ok(())
@@ -386,7 +398,8 @@ pub(super) fn check_declared(request: &Request, workspace: &Dir) -> Result<(), C
             if is_link && (is_above || leads_on) {
                 let link = folder.display();
                 return Err(CachedError::Unfit(format!(
-                    "its {what} `{pattern}` lie behind the link `{link}`: name where that leads"
+                    "`{pattern}` in `{what}` goes through the symlink `{link}`; use the symlink's \
+                     target instead"
                 )));
             }
         }
@@ -413,12 +426,14 @@ pub(super) fn check_links(
     inputs.visit(&mut |path, entry| {
         let Entry::Symlink { target } = entry else { return };
         let Some(to) = target_of(path, target, root).filter(|_| lost.is_none()) else { return };
-        let is_link = |to: &Path| matches!(inputs.get(&to.to_string_lossy()), Some(Entry::Symlink { .. }));
+        let is_link =
+            |to: &Path| matches!(inputs.get(&to.to_string_lossy()), Some(Entry::Symlink { .. }));
         // What lies behind another link is that one's affair.
         if !to.ancestors().any(is_link) && is_unseen(workspace, &to, inputs, &others) {
             let to = to.display();
             lost = Some(format!(
-                "its input `{path}` is a link to `{to}`, which is not among the inputs: name it, too"
+                "input `{path}` is a symlink to `{to}`, which is not an input; add the target to \
+                 `inputs`"
             ));
         }
     });

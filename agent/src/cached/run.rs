@@ -35,11 +35,13 @@ use crate::sandbox::Support;
 /// here, whatever the claims say.
 const ROUNDS_MAX: u32 = 3;
 
-const UNCLAIMED: &str = "the result is not kept, because the farm granted no claim on it";
-const READS_ONLY: &str = "the result is not kept, because of the job's `cache-mode`";
+const UNCLAIMED: &str =
+    "not cached: the coordinator did not grant this job the claim needed to store the result";
+const READS_ONLY: &str = "not cached: the job's `cache-mode` does not allow writing to the cache";
 /// Nobody would guess it: `findings/pnpm-reads-the-event-at-each-start.sh`.
-const MANAGER_READS_EVENT: &str = "the step reads the run's event, as pnpm 9 and Yarn 4 do at each \
-                                   start: if it needs none, begin with `unset GITHUB_EVENT_PATH`";
+const MANAGER_READS_EVENT: &str = "the step reads the event payload, which differs in every run \
+                                   (pnpm 9 and Yarn 4 read it at startup); if the step does not \
+                                   need it, start the script with `unset GITHUB_EVENT_PATH`";
 
 /// Runs a cached step: a result that is known is applied, one that is missing is made.
 /// The log goes to `log` as it comes, or all at once from the cache.
@@ -65,7 +67,10 @@ pub async fn run(
         && isolation::distrust(context.platform)
     {
         // This process may do less than the one that tried it.
-        tracing::warn!(why, "no sandbox, though there was one");
+        tracing::warn!(
+            why,
+            "cannot create the sandbox although an earlier check succeeded; checking again"
+        );
         ran = Box::pin(run_in_scratch(&mut context, &request, log, cancel)).await;
     }
     // A hit needs none.
@@ -74,7 +79,11 @@ pub async fn run(
             // What was condemned meanwhile goes with it.
             drop(blobs);
             if let Err(error) = remove_tree(&scratch) {
-                tracing::warn!(%error, scratch = %scratch.display(), "scratch not removed");
+                tracing::warn!(
+                    %error,
+                    scratch = %scratch.display(),
+                    "cannot remove the scratch directory"
+                );
             }
         })
         .await;
@@ -175,20 +184,21 @@ fn not_to_be_kept(
         Support::Missing(_) if request.spec.isolation_optional && is_local => (),
         Support::Missing(why) => {
             return Some(format!(
-                "the step is not isolated here, so its result depends on all of this machine and \
-                 is not kept: {why}"
+                "not cached: this machine cannot sandbox the step, so the result could depend on \
+                 any file on the machine: {why}"
             ));
         }
         Support::Enforced => (),
     }
     let why = if !key.env.masked.is_empty() {
-        "a masked value is in its variables"
+        "one of the step's environment variables contains a secret"
     } else if serves {
-        "it may use the network, on which something was started since this job began"
+        "the step has network access, so the result could depend on a server that a job started on \
+         this machine; run the cached step before starting servers"
     } else {
         return None;
     };
-    Some(format!("the result is not kept, because {why}"))
+    Some(format!("not cached: {why}"))
 }
 
 /// A later step of the job may mask something of a result that others find. Blocks.
@@ -299,7 +309,9 @@ impl Step<'_, '_> {
         let out_of_memory = exit.out_of_memory_mib.is_some() && !exit.succeeded();
         if exit.cancelled || exit.timed_out || out_of_memory {
             if executed.unreadable {
-                ran.notes.push("what the step left cannot be read, and is lost".to_owned());
+                ran.notes.push(
+                    "cannot read the files that the step wrote; they were discarded".to_owned(),
+                );
                 return Ok((ran, None));
             }
             // For the steps that run all the same; another time it may get further.
@@ -325,10 +337,14 @@ impl Step<'_, '_> {
         let outcome = self.keep_here(&executed, &ran).await?;
         self.apply(&executed.place.store, &outcome.layer, &executed.made.order).await?;
         if let Some(why) = lost {
-            let more =
-                if why.starts_with(MISSES) { "" } else { ", and later steps miss something" };
+            let more = if why.starts_with(MISSES) {
+                ""
+            } else {
+                " Later steps may be missing some of this step's changes."
+            };
             ran.warnings.push(format!(
-                "the result is not kept{more}: {why}. For the next day the step runs without a cache"
+                "not cached: {why}.{more} The step will run without the cache for the next 24 \
+                 hours"
             ));
             ran.effects = self.key.told(executed.effects);
             return Ok((ran, None));
@@ -396,39 +412,41 @@ impl Step<'_, '_> {
     async fn refuse_to_keep(&self, executed: &Executed) -> Result<Option<String>, CachedError> {
         let why = if let Some(names) = &executed.running.cut_short {
             return Ok(Some(format!(
-                "the result is not kept, because the step left `{names}` running, which was killed"
+                "not cached: `{names}` was killed because it was still running when the step \
+                 ended; wait for it or stop it in the script"
             )));
         } else if let Some(lack) = executed.lack {
             lack
         } else if executed.exit.out_of_memory_mib.is_some() {
-            "one of its processes was killed for want of memory"
+            "one of the step's processes ran out of memory and was killed"
         } else if lost::lacks_program(executed) {
-            "the step did without a program that others find"
+            "the step looked for a program that is on PATH but hidden from cached steps"
         } else if executed.is_cut {
-            "its log is longer than what is kept of one"
+            "the step's log exceeds the size limit for cached logs"
         } else if executed.place.masked {
-            "a masked value is in its log or outputs"
+            "the step's log or outputs contain a secret"
         } else if executed.made.asked.event
             && ["pnpm", "yarn"].iter().any(|it| self.key.words.contains(*it))
             && !self.key.words.contains("GITHUB_EVENT_PATH")
         {
             MANAGER_READS_EVENT
         } else if executed.made.asked.event {
-            "the step reads the run's event, or nobody can tell, and that is another one each time"
+            "the step reads the event payload (`GITHUB_EVENT_PATH`), which differs in every run, \
+             or this machine cannot monitor access to that file"
         } else if !executed.effects.state.is_empty() {
-            "the step wrote GITHUB_STATE"
+            "the step wrote to `GITHUB_STATE`"
         } else if scan::masks_values(&executed.log).map_err(io_error("read", &executed.log))? {
-            "the step masked a value"
+            "the step masked a value with `add-mask`"
         } else if scan::adds_lost_matcher(&executed.log, &self.request.workspace)
             .map_err(io_error("read", &executed.log))?
         {
             "the step added a problem matcher from a file that is neither an input nor an output"
         } else if !self.tools_are_the_same().await? {
-            "tools of this machine changed meanwhile"
+            "the tools installed on this machine changed while the step ran"
         } else {
             return Ok(None);
         };
-        Ok(Some(format!("the result is not kept, because {why}")))
+        Ok(Some(format!("not cached: {why}")))
     }
 
     fn ended(&self, exit: Exit) -> Ran {
@@ -438,7 +456,10 @@ impl Step<'_, '_> {
             && input_folder.entries.is_empty();
         let blind = (is_blind && exit.succeeded()).then(|| {
             let patterns = unmatched.join("`, `");
-            format!("the step saw no file at all: its `inputs` are `{patterns}`, from the root of the workspace")
+            format!(
+                "the step ran without input files because `inputs` matched nothing: `{patterns}`; \
+                 patterns are relative to the workspace root"
+            )
         });
         Ran {
             cached: false,

@@ -24,7 +24,7 @@ impl Before {
 }
 
 /// Begins why a step is not cached that could ask one.
-const SERVED: &str = "this job has a server running, which a cached step cannot ask";
+const SERVED: &str = "an earlier step started a server that cached steps cannot reach";
 
 /// Programs that see or end other processes.
 pub(super) const ASKS_FOR_PROCESSES: [&str; 8] =
@@ -39,7 +39,8 @@ pub(super) fn served(supervisor: Option<u32>, words: &BTreeSet<String>) -> Optio
         && let Some(asks) = ASKS_FOR_PROCESSES.iter().find(|program| words.contains(**program))
     {
         return Some(format!(
-            "it says `{asks}`, and sees no process that earlier steps left running"
+            "the step uses `{asks}`, but processes started by earlier steps are hidden from cached \
+             steps"
         ));
     }
     let own: Vec<String> = left.into_iter().flat_map(sockets_of).collect();
@@ -53,7 +54,7 @@ pub(super) fn served(supervisor: Option<u32>, words: &BTreeSet<String>) -> Optio
     });
     let open: BTreeMap<String, String> = open.map(|found| (found.inode, found.name)).collect();
     let place = own.iter().find_map(|socket| open.get(socket))?;
-    Some(format!("{SERVED}: at {place}"))
+    Some(format!("{SERVED} (listening on {place})"))
 }
 
 /// Whether one of these words names a socket. Those without a file are written as `\\0NAME`.
@@ -117,6 +118,9 @@ mod tests {
         let others = served(Some(server.id()), &BTreeSet::new());
         server.kill().unwrap();
         server.wait().unwrap();
-        assert_eq!((found, others), (Some(format!("{SERVED}: at {}", port.trim())), None));
+        assert_eq!(
+            (found, others),
+            (Some(format!("{SERVED} (listening on {})", port.trim())), None)
+        );
     }
 }

@@ -5,20 +5,22 @@ pub(super) const OF_THE_SCRIPT: [&str; 6] =
     [ASKS_GIT, MAKES_MUCH, MISSES, WANTS, WRITES_BESIDE, SERVES];
 
 /// Why a step is not cached that asks for a version, or for the files of the repository.
-pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step sees: leave \
-                                   `cache` off, or say `inputs` and `outputs` if it does not matter";
+pub(super) const ASKS_GIT: &str = "the step uses Git, but the repository is hidden from cached \
+                                   steps; remove `cache`, or declare `inputs` and `outputs` if the \
+                                   result does not depend on Git";
 
 /// Begins why a step is not cached whose result would empty the store of all else.
-pub(super) const MAKES_MUCH: &str = "it makes more than a cache is for";
+pub(super) const MAKES_MUCH: &str = "the step's outputs are too large to cache";
 
 /// Begins why a step is not cached that asked for what it does not get.
-pub(super) const WANTS: &str = "it wants what is too large or holds a secret";
+pub(super) const WANTS: &str =
+    "the step needs a path that is too large to copy into the sandbox or contains a secret";
 
 /// Likewise for a program.
-pub(super) const MISSES: &str = "it looks for the program";
+pub(super) const MISSES: &str = "the step looks for the program";
 
 /// Begins why a step is not cached that leaves something around its workspace.
-pub(super) const WRITES_BESIDE: &str = "it writes outside of the workspace, which no result holds";
+pub(super) const WRITES_BESIDE: &str = "the step writes outside the workspace";
 
 /// Begins why a step is not cached that leaves a server running.
-pub(super) const SERVES: &str = "it leaves a server running, which later steps may ask";
+pub(super) const SERVES: &str = "the step leaves a server running";

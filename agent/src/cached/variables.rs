@@ -135,9 +135,9 @@ impl Environment {
         let names: Vec<&str> = self.left_out.iter().map(String::as_str).collect();
         (!names.is_empty()).then(|| {
             format!(
-                "the step does not get `{}`: that is secret or another one in each run, and \
-                 neither its script nor its inputs name it; set it in the step's own `env` if it \
-                 is needed",
+                "variables not passed to this cached step: `{}`; they contain a secret or differ \
+                 in every run, and neither the script nor its inputs mention them; if the step \
+                 needs one, set it in the step's `env`",
                 names.join("`, `")
             )
         })

@@ -18,6 +18,9 @@ pub(super) const ORDER: &str = "an earlier step that wrote its inputs, or the or
 pub(super) const SCRIPT: &str = "the script";
 pub(super) const VARIABLE: &str = "the variable";
 pub(super) const LIST_OF_INPUTS: &str = "the list of inputs";
+pub(super) const REPOSITORY_PATHS: &str = "where there are repositories";
+pub(super) const BESIDE_WORKSPACE: &str = "what stands beside the workspace";
+pub(super) const SEEN_IN: &str = "what the step sees in";
 
 /// How long a reason is believed: what the machine lacked it may have by then. Milliseconds.
 const BELIEVED_FOR_MS: u64 = 24 * 3_600_000;
@@ -106,11 +109,11 @@ impl Parts {
         let changed = names.filter(|name| self.named.get(*name) != last.named.get(*name));
         // Whatever an earlier step runs changes the order, too; and the script decides which tools count.
         let changed = changed.min_by_key(|name| (*name == ORDER, *name != SCRIPT));
-        let name = changed.map_or("its key", String::as_str);
+        let name = changed.map_or("the cache key", String::as_str);
         let lists = last.within.get(name).zip(self.within.get(name));
         match &lists.map(|(last, now)| differences(last, now)).unwrap_or_default()[..] {
-            [] => name.to_owned(),
-            paths => format!("{name} ({})", some_of(paths)),
+            [] => describe(name),
+            paths => format!("{} ({})", describe(name), some_of(paths)),
         }
     }
 
@@ -127,8 +130,25 @@ impl Parts {
         let folder = file.parent().unwrap_or(dir);
         let written = fs::create_dir_all(folder).and_then(|()| fs::write(&file, bytes));
         if let Err(error) = written {
-            tracing::debug!(%error, "what a step depended on is not remembered");
+            tracing::debug!(
+                %error,
+                "cannot record the step's cache key for later miss explanations"
+            );
         }
+    }
+}
+
+/// The text shown for an entry of [`Parts::named`]. The names themselves are stored and compared
+/// across agent versions, so rewording one would report a change that never happened.
+fn describe(name: &str) -> String {
+    match name {
+        ORDER => "the command or order of the earlier steps that wrote the inputs".to_owned(),
+        REPOSITORY_PATHS => "the set of Git repositories and files hidden from the step".to_owned(),
+        BESIDE_WORKSPACE => "the content of the workspace's parent directory".to_owned(),
+        _ => match name.strip_prefix(SEEN_IN) {
+            Some(path) => format!("the content of{path}"),
+            None => name.to_owned(),
+        },
     }
 }
 
@@ -199,9 +219,9 @@ mod tests {
             (ASKS_GIT, of("2", "make"), 1_000 + BELIEVED_FOR_MS, false),
             (ASKS_GIT, of("2", "make all"), 1_001, false),
             (&format!("{WRITES_BESIDE}: `~/a`"), of("2", "make"), 1_001, true),
-            ("it makes a repository", of("2", "make"), 1_001, false),
-            ("it makes a repository", of("1", "make"), 1_001, true),
-            ("it makes a repository", of("1", "make"), 1_000 + BELIEVED_FOR_MS, false),
+            ("the step creates a Git repository", of("2", "make"), 1_001, false),
+            ("the step creates a Git repository", of("1", "make"), 1_001, true),
+            ("the step creates a Git repository", of("1", "make"), 1_000 + BELIEVED_FOR_MS, false),
         ] {
             assert_eq!(
                 last(why).unfit_for(&now, now_ms).is_some(),

@@ -25,7 +25,7 @@ const VERSION_FILE: &str = ".python-version";
 const CHOOSES: [&str; 3] = ["PYENV_VERSION", "pyenv ", VERSION_FILE];
 
 /// Begins why there is no Python, and the programs that do not mind.
-const LACKS: &str = "pyenv has no";
+const LACKS: &str = "pyenv has no installed version that matches";
 const BRING_PYTHON: [&str; 2] = ["uv", "uvx"];
 
 /// Of such a file that is read.
@@ -234,7 +234,10 @@ impl Home {
         env: &BTreeMap<String, String>,
     ) -> Result<Opened, String> {
         if let Some(word) = CHOOSES.iter().find(|word| query.script.contains(**word)) {
-            return Err(format!("it says `{}`", word.trim_end()));
+            return Err(format!(
+                "the script mentions `{}`, so it may switch versions",
+                word.trim_end()
+            ));
         }
         let installed = names(&self.dir.join("versions"));
         let said = query.python.or_else(|| env.get("PYENV_VERSION").map(String::as_str));
@@ -310,7 +313,10 @@ fn local_versions<'a>(
     });
     let chosen = nearest(here)?;
     match others.iter().find(|folder| nearest(folder).as_ref() != Ok(&chosen)) {
-        Some(other) => Err(format!("`./{}` has another `{VERSION_FILE}`", other.display())),
+        Some(other) => Err(format!(
+            "`./{}` selects a different version through `{VERSION_FILE}`",
+            other.display()
+        )),
         None => Ok(chosen),
     }
 }
@@ -319,7 +325,7 @@ fn local_versions<'a>(
 fn version_of(workspace: &Dir, folder: &Path) -> Option<Result<String, String>> {
     let dir = workspace.beneath(&Path::new(".").join(folder)).ok()?;
     match dir.kind(VERSION_FILE.as_ref()).ok()?? {
-        Kind::Symlink => Some(Err(format!("`{VERSION_FILE}` is a link"))),
+        Kind::Symlink => Some(Err(format!("`{VERSION_FILE}` is a symlink"))),
         _ => version_in(dir.file(Path::new(VERSION_FILE)).ok()?).map(Ok),
     }
 }
@@ -329,7 +335,7 @@ fn versions<'a>(said: &str, installed: &'a [String]) -> Result<Vec<&'a String>, 
     let (before, behind) = said.split_once("system").unwrap_or((said, ""));
     let found: Vec<&String> = before.split(':').filter_map(|it| latest(it, installed)).collect();
     if behind.split(':').any(|it| latest(it, installed).is_some()) {
-        Err("the system's comes before one of its own".to_owned())
+        Err("`system` is listed before a version installed by pyenv".to_owned())
     } else if found.is_empty() && !said.is_empty() && before == said {
         Err(format!("{LACKS} `{said}`"))
     } else {

@@ -201,7 +201,7 @@ fn lock(dir: &Path, file: &Path, cancel: &CancellationToken) -> Option<File> {
 /// Only time is lost.
 fn remember(saved: io::Result<()>, file: &Path) {
     if let Err(error) = saved {
-        tracing::debug!(%error, file = %file.display(), "fingerprint memo not saved");
+        tracing::debug!(%error, file = %file.display(), "cannot save the tool fingerprint cache");
     }
 }
 

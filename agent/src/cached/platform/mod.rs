@@ -87,39 +87,40 @@ const COVERS_MAX: usize = 1_000;
 /// Why the platform's fingerprint could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum PlatformError {
-    #[error("cannot read the tool `{path}`, which joins the key of cached steps")]
+    #[error("cannot read tool `{path}` to compute the cache key")]
     Read {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error(
-        "`{path}` holds more than {} files or {} GiB: it cannot be a tool of cached steps, take it \
-         off PATH or out of `cache.tools`",
+        "`{path}` is too large to include in the cache key (more than {} files or {} GiB); remove \
+         it from PATH or `cache.tools`",
         walk::FILES_MAX,
         walk::BYTES_MAX >> 30
     )]
     TooBig { path: PathBuf },
     #[error(
-        "`{path}` holds more than {COVERS_MAX} sockets, logs and closed folders: it cannot be a \
-         tool of cached steps, take it off PATH or out of `cache.tools`"
+        "`{path}` cannot be mounted in the sandbox because it contains more than {COVERS_MAX} \
+         sockets, log files and unreadable directories; remove it from PATH or `cache.tools`"
     )]
     TooManyCovers { path: PathBuf },
     #[error(
-        "`{0}` in `cache.tools` is not to be reached by the job's user: open the folders above it, \
-         or put the tool where every user finds it"
+        "the job's user cannot access `{0}` in `cache.tools`; make its parent directories \
+         accessible, or install the tool where all users can read it"
     )]
     Hidden(String),
     #[error(
-        "`{0}` in `cache.tools` is neither an absolute path without `..` nor rustup, pyenv or nvm"
+        "invalid entry `{0}` in `cache.tools`: expected `rustup`, `pyenv`, `nvm` or an absolute \
+         path without `..`"
     )]
     Tool(String),
-    #[error("which Python of pyenv's it would run cannot be told: {0}")]
+    #[error("cannot determine which Python version pyenv would select: {0}")]
     Python(String),
     /// A program, and the rest of the sentence.
     #[error("`{0}` {1}")]
     Barred(String, String),
-    #[error("it was cancelled while this machine's tools were read")]
+    #[error("the step was cancelled while this machine's tools were being fingerprinted")]
     Cancelled,
 }
 

@@ -378,8 +378,8 @@ fn shims(dir: &Path) -> Option<String> {
     let has_shims = dir.ends_with("shims") || dir.ends_with(".volta/bin");
     (has_shims && !WATCHED.iter().any(|it| dir.starts_with(it))).then(|| {
         format!(
-            "is chosen by a shim in `{}`, and a cached step cannot ask that: put the folder of the \
-             version itself on PATH, as `mise activate` does",
+            "is a version manager shim in `{}`; cached steps cannot use shims, so put the \
+             directory of the installed version on PATH, as `mise activate` does",
             dir.display()
         )
     })
@@ -395,7 +395,7 @@ fn of_store(dir: &Path, query: &ToolQuery<'_>) -> Option<String> {
     let mut seen = query.tools.iter().map(String::as_str).chain(WATCHED);
     (!seen.any(|it| store.starts_with(it))).then(|| {
         let store = store.display();
-        format!("needs `{store}`: say `tools: [{store}]` in the step's `cache`")
+        format!("depends on `{store}`; set `tools: [{store}]` in the step's `cache`")
     })
 }
 

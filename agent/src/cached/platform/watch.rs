@@ -73,7 +73,10 @@ impl Watch {
             // Gone or closed by now: whoever looks sees that.
             Ok(_) | Err(Errno::ENOENT | Errno::EACCES | Errno::ENOTDIR) => (),
             Err(error) => {
-                tracing::debug!(%error, "tools are not watched, but looked at again and again");
+                tracing::debug!(
+                    %error,
+                    "cannot watch tool directories for changes; rescanning them instead"
+                );
                 *self.events.write() = None;
             }
         }

@@ -12,9 +12,9 @@ use super::super::why::Parts;
 use super::super::{CachedError, Request};
 use super::Step;
 
-const TOO_OLD: &str = "because its result is older than `max-age`";
-const NO_RESULT: &str =
-    "though nothing changed: no result was kept, or it is gone or not for this run";
+const TOO_OLD: &str = "the cached result is older than `max-age`";
+const NO_RESULT: &str = "nothing changed, but the previous result was not cached, was evicted or \
+                         is not accessible to this run";
 
 impl Step<'_, '_> {
     /// For people, from what has changed by the farm's word and by this machine's. `is_alone`: nothing is kept of it, and
@@ -33,12 +33,15 @@ impl Step<'_, '_> {
                     && !self.request.script.contains("GITHUB")
                     && self.request.spec.env.iter().all(|it| !it.starts_with("GITHUB_")) =>
             {
-                format!("because {what} changed, which a step gets if any of its inputs names it")
+                format!(
+                    "{what} changed; a `GITHUB_*` variable is part of the cache key if an input \
+                     file mentions it"
+                )
             }
-            Some(what) => format!("because {what} changed"),
+            Some(what) => format!("{what} changed"),
             None => is_the_same.then_some(NO_RESULT)?.to_owned(),
         };
-        Some(format!("executed again, {why}"))
+        Some(format!("cache miss: {why}"))
     }
 
     /// What has changed since its branch's last run, where there is a farm that knows: see [`Last::changed`].

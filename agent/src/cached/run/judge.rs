@@ -42,7 +42,8 @@ impl Step<'_, '_> {
             .map_err(io_error("read", &executed.log))?;
             if !spec.whole && executed.running.sought {
                 ran.notes.push(
-                    "it asked for the network, which a cached step has not unless it says `network: true`"
+                    "the step tried to use the network, which cached steps cannot do by default; \
+                     set `network: true` in the step's `cache`"
                         .to_owned(),
                 );
             }
@@ -57,13 +58,13 @@ impl Step<'_, '_> {
             .collect();
         if !missing.is_empty() {
             ran.failure = Some(format!(
-                "the step made none of its outputs `{}`: correct `outputs`, or write `?` before \
-                 what may be missing",
+                "no files match `{}` in `outputs`; fix the pattern, or prefix it with `?` to make \
+                 it optional",
                 missing.join("`, `")
             ));
         } else if spec.strict && !ran.dropped.is_empty() {
             ran.failure = Some(format!(
-                "the step is `strict` and wrote outside of its outputs: `{}`",
+                "the step has `strict: true` and wrote files that are not in `outputs`: `{}`",
                 ran.dropped.join("`, `")
             ));
         }
@@ -75,6 +76,6 @@ impl Step<'_, '_> {
         let unmatched =
             self.request.spec.inputs.iter().filter(|it| self.key.unmatched.contains(it));
         let patterns = Vec::from_iter(unmatched.map(String::as_str)).join("`, `");
-        (!patterns.is_empty()).then(|| format!("no file is among its inputs for `{patterns}`"))
+        (!patterns.is_empty()).then(|| format!("no files match `{patterns}` in `inputs`"))
     }
 }

@@ -123,5 +123,5 @@ impl Leaving {
 }
 
 pub(super) fn not_kept(error: &CachedError) -> String {
-    format!("the result is not kept: {}", in_one_line(error))
+    format!("not cached: cannot store the result: {}", in_one_line(error))
 }

@@ -12,7 +12,8 @@ use crate::sandbox::{Bind, HOME, Missed};
 
 /// What the kernel says to who writes where a sandbox shows the machine.
 const READ_ONLY: &str = "read-only file system";
-const CHANGES_MACHINE: &str = "it changes this machine, which a cached step cannot";
+const CHANGES_MACHINE: &str = "the step tried to modify the system, which the sandbox does not \
+                               allow; move those commands to a step without `cache`";
 
 /// What it says to who removes or moves the workspace itself, which is a mount there.
 const BUSY: &str = "device or resource busy";
@@ -21,8 +22,9 @@ const BUSY: &str = "device or resource busy";
 /// outside alone.
 const BARRED: [&str; 3] = ["invalid argument", "operation not permitted", "permission denied"];
 
-const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: true` has: to be cached it \
-                            says `cache: {network: true}`, or its `inputs` if it can do without";
+const ASKS_NETWORK: &str = "the step tried to use the network, which `cache: true` does not allow; \
+                            set `cache: {network: true}`, or declare `inputs` if the step works \
+                            offline";
 
 /// What to do for a step that looked for a program which it does not see.
 pub(super) fn missed(executed: &Executed) -> Option<String> {
@@ -31,8 +33,8 @@ pub(super) fn missed(executed: &Executed) -> Option<String> {
         return Some(format!("{MISSES} `{program}`, which {why}"));
     }
     Some(format!(
-        "{MISSES} `{program}` of {tool}, which a cached step sees only if it names it: say \
-         `tools: [{tool}]` in its `cache`"
+        "{MISSES} `{program}` from {tool}, which is hidden from cached steps unless declared; set \
+         `tools: [{tool}]` in the step's `cache`"
     ))
 }
 
@@ -62,7 +64,10 @@ impl Step<'_, '_> {
             return Some(why);
         }
         if let Some(path) = &executed.made.beside {
-            return Some(format!("{WRITES_BESIDE}: `{path}`"));
+            return Some(format!(
+                "{WRITES_BESIDE} (`{path}`); write to the workspace instead, or remove `cache` \
+                 from the step"
+            ));
         }
         if whole && scan::says(&executed.log, &[BUSY, READ_ONLY]) {
             return Some(CHANGES_MACHINE.to_owned());
@@ -77,23 +82,30 @@ impl Step<'_, '_> {
         }
         if let Some(names) = &executed.running.cut_short {
             return Some(format!(
-                "it leaves `{names}` running, which may write more than was seen: end it in the \
-                 step, or wait for it"
+                "`{names}` was still running when the step ended, so the outputs may be \
+                 incomplete; wait for it or stop it in the script"
             ));
         }
         if let Some(path) = executed.made.moved.first() {
-            return Some(format!("it moves or removes `{path}`, whose repository it does not see"));
+            return Some(format!(
+                "the step moves or removes `{path}`, which contains a Git repository that is \
+                 hidden from cached steps"
+            ));
         }
         let leads_to_tmp = |path: &&String| {
             let made = executed.made.outputs.get(path);
             matches!(made, Some(Entry::Symlink { target }) if target.starts_with("/tmp/"))
         };
         if let Some(link) = executed.made.changed.iter().find(leads_to_tmp).filter(|_| whole) {
-            return Some(format!("{WRITES_BESIDE}: `{link}` leads to `/tmp`"));
+            return Some(format!(
+                "{WRITES_BESIDE} (`{link}` is a symlink into `/tmp`); write to the workspace \
+                 instead, or remove `cache` from the step"
+            ));
         }
         if self.tells_of_toolchain(executed) {
             return Some(
-                "it tells its job where a toolchain is, which a cached step has elsewhere"
+                "the step passes the path of a rustup toolchain to later steps, but that path \
+                 exists only in the sandbox"
                     .to_owned(),
             );
         }
@@ -101,11 +113,16 @@ impl Step<'_, '_> {
         let mut names = executed.running.names.iter();
         let named = names.find(|name| is_said(name, &self.key.words)).cloned();
         if let Some(place) = port.or(named).filter(|_| whole) {
-            return Some(format!("{SERVES}: at {place}"));
+            return Some(format!(
+                "{SERVES} (listening on {place}) that later steps may use; start the server in a \
+                 step without `cache`"
+            ));
         }
         let mut changed = executed.made.changed.iter().filter(|_| whole);
         let repository = changed.find(|path| path.split('/').any(|name| name == ".git"))?;
-        Some(format!("it makes a repository, which no result holds: `{repository}`"))
+        Some(format!(
+            "the step creates a Git repository (`{repository}`), and repositories are never cached"
+        ))
     }
 
     /// Whether later steps would look for rustup's where only the sandbox has them.

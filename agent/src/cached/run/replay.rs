@@ -100,8 +100,7 @@ impl Step<'_, '_> {
         let found = patiently(AWAY_WAIT, ActionsError::is_transient, || {
             self.context.actions.get_action_result(scope, &action)
         });
-        let failed =
-            |error: &_| tracing::warn!(%action, %error, "action cache not read, taken for a miss");
+        let failed = |error: &_| tracing::warn!(%action, %error, "action cache lookup failed");
         self.cancel.run_until_cancelled(found).await?.inspect_err(failed).ok()?
     }
 
@@ -168,8 +167,7 @@ impl Step<'_, '_> {
             Err(error) => Err(error),
         };
         let action = self.key.action;
-        let gone =
-            |error: &_| tracing::warn!(%action, %error, "a result's blob is gone, executed again");
+        let gone = |error: &_| tracing::warn!(%action, %error, "cannot restore the cached result");
         let (ready, layer) = ready.inspect_err(gone).ok()?;
         self.note(outcome, layer.files.clone()).await;
         Some(ready)
