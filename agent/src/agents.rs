@@ -112,10 +112,10 @@ impl Tries<'_> {
             tracing::warn!(
                 why = status.message(),
                 cause,
-                "no coordinator takes a call, which is repeated"
+                "no coordinator accepted the request; retrying"
             );
         }
-        tracing::debug!(%status, "call will be repeated");
+        tracing::debug!(%status, "request failed; retrying");
         self.retry.wait().await;
         Ok(())
     }

@@ -104,7 +104,7 @@ where
             Err(error) if is_transient(&error) && failing_since.elapsed() < wait_max => {
                 if said.is_none_or(|at| at.elapsed() >= SAID_AGAIN) {
                     said = Some(Instant::now());
-                    tracing::warn!(%error, "the coordinator does not take this yet: trying again");
+                    tracing::warn!(%error, "request to the coordinator failed; retrying");
                 }
                 backoff.wait().await;
             }

@@ -73,10 +73,12 @@ impl Look {
         let dir = dir.display();
         if self.free.bytes < self.low.bytes {
             let (free, low) = (self.free.bytes / MIB, self.low.bytes.div_ceil(MIB));
-            Some(format!("its disk is nearly full: {free} MiB are free, want {low}: `{dir}`"))
+            Some(format!("the disk is nearly full: {free} MiB free, {low} MiB required in `{dir}`"))
         } else if self.free.files < self.low.files {
             let (free, low) = (self.free.files, self.low.files);
-            Some(format!("its disk has too many files: {free} more fit, want {low}: `{dir}`"))
+            Some(format!(
+                "the disk is nearly out of inodes: {free} free, {low} required in `{dir}`"
+            ))
         } else {
             None
         }
@@ -92,10 +94,10 @@ mod tests {
         // (free bytes, free files) -> (nearly full, full, what is said)
         for (bytes, files, low, full, said) in [
             (100, 100, false, false, ""),
-            (79, 100, true, false, "nearly full: 79 MiB are free, want 80"),
+            (79, 100, true, false, "nearly full: 79 MiB free, 80 MiB required"),
             (9, 100, true, true, "nearly full"),
-            (100, 15, true, false, "15 more fit, want 16"),
-            (100, 1, true, true, "too many files"),
+            (100, 15, true, false, "15 free, 16 required"),
+            (100, 1, true, true, "nearly out of inodes"),
         ] {
             let look = Look {
                 free: Usage { bytes: bytes * MIB, files },

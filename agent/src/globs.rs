@@ -14,7 +14,8 @@ pub(crate) fn check(path: &str) -> Result<(), String> {
     let mut parts = path.split('/').enumerate();
     match parts.any(|(at, part)| part == ".." || part == "." && at > 0) {
         true => Err(format!(
-            "the path `{path}` has a `.` or `..` in it, which GitHub refuses: write an absolute path"
+            "invalid path `{path}`: GitHub Actions does not allow `.` or `..` segments here; use \
+             an absolute path"
         )),
         false => Ok(()),
     }

@@ -77,7 +77,7 @@ pub(crate) fn main(name: &OsStr, arguments: &[OsString]) -> Option<ExitCode> {
         Some(_) | None => return None,
     };
     Some(ExitCode::from(done.unwrap_or_else(|error| {
-        let _ = writeln!(io::stdout(), "::error::the farm's hook has failed: {error}");
+        let _ = writeln!(io::stdout(), "::error::Steading's runner hook failed: {error}");
         1
     })))
 }

@@ -27,7 +27,7 @@ pub async fn identity(
         return Ok(None);
     }
     let known = match IdentityFiles::exist(dir) {
-        true => Some(Identity::load(dir).context("read the agent's certificate")?),
+        true => Some(Identity::load(dir).context("cannot read the agent's certificate")?),
         false => None,
     };
     if let Some(over) = known.as_ref().filter(|it| tls::is_over(it)) {
@@ -37,7 +37,7 @@ pub async fn identity(
         drop(all.remember(data_dir, over.current().certified.id.cluster()));
         secure = all.known().into_iter().filter(|one| is_secure(one)).collect();
     }
-    let token = token.map(str::parse::<JoinToken>).transpose().context("read the join token")?;
+    let token = token.map(str::parse::<JoinToken>).transpose().context("invalid join token")?;
     let join = async |token: &JoinToken| {
         let joined = tls::join_as_agent(&secure, token, name, dir).await;
         Ok::<_, tls::EnrollError>(joined?.identity)
@@ -53,7 +53,10 @@ pub async fn identity(
                 // The token may be the one that it came with, long ago, made by a coordinator
                 // that has left since.
                 Err(error) => {
-                    tracing::warn!(%error, "the join token is of no use: the certificate stays");
+                    tracing::warn!(
+                        %error,
+                        "cannot join with the token; keeping the current certificate"
+                    );
                     identity
                 }
             }
@@ -62,35 +65,36 @@ pub async fn identity(
         // The token is mostly the one that it came with, long ago.
         (None, Some(token)) => match (join(&token).await, over) {
             (Ok(joined), _) => joined,
-            (Err(refused), None) => return Err(refused).context("join the farm"),
+            (Err(refused), None) => return Err(refused).context("cannot join the farm"),
             (Err(refused), Some(over)) => {
                 let back = come_back(over, &secure).await;
                 // The last line is read, and it is the certificate's that names the cure.
                 back.map_err(|error| match error.is_expired() {
-                    true => not_renewed(&error).context(format!("join the farm: {refused}")),
+                    true => not_renewed(&error).context(format!("cannot join the farm: {refused}")),
                     false => {
-                        tracing::warn!(%error, "the certificate has expired, and was not renewed");
-                        anyhow::Error::from(refused).context("join the farm")
+                        tracing::warn!(%error, "cannot renew the expired certificate");
+                        anyhow::Error::from(refused).context("cannot join the farm")
                     }
                 })?
             }
         },
         (None, None) => match over {
             Some(over) => come_back(over, &secure).await.map_err(|error| not_renewed(&error))?,
-            None => return Err(lost(&format!("there is no certificate in `{}`", dir.display()))),
+            None => return Err(lost(&format!("no certificate found in `{}`", dir.display()))),
         },
     };
     let id = identity.current().certified.id.clone();
     if id.role() != steading_model::Role::Agent {
         let dir = dir.display();
         bail!(
-            "the certificate in `{dir}` is that of `{id}`, and no agent's: give the agent a --data-dir of its own"
+            "the certificate in `{dir}` belongs to `{id}`, which is not an agent; give the agent \
+             its own `--data-dir`"
         );
     }
     if id.id() != name {
         bail!(
-            "the certificate in `{}` is that of `{id}`, not of agent `{name}`: start it as that one \
-             (--name), or remove this folder, and join with a new token",
+            "the certificate in `{}` belongs to `{id}`, not to agent `{name}`; pass the matching \
+             `--name`, or remove that directory and join with a new token",
             dir.display()
         );
     }
@@ -105,15 +109,15 @@ pub struct KeptOut(pub(crate) String);
 fn not_renewed(error: &tls::EnrollError) -> anyhow::Error {
     match error.is_expired() {
         // The coordinator knows better which token it takes.
-        true => anyhow::anyhow!("{error}: --join TOKEN"),
-        false => lost(&format!("the certificate has expired, and was not renewed: {error}")),
+        true => anyhow::anyhow!("{error} (pass `--join TOKEN`)"),
+        false => lost(&format!("the certificate has expired and could not be renewed: {error}")),
     }
 }
 
 fn lost(why: &str) -> anyhow::Error {
     anyhow::anyhow!(
-        "{why}: let an admin make a join token (`stead token create --role agent`), and start with \
-         --join TOKEN"
+        "{why}; ask an admin for a join token (`stead token create --role agent`) and start the \
+         agent with `--join TOKEN`"
     )
 }
 
@@ -126,7 +130,8 @@ async fn come_back(
         Err(tls::EnrollError::Refused(status)) if status.code() == tonic::Code::Unavailable => {
             tracing::warn!(
                 why = status.message(),
-                "the certificate has expired, and nobody renews it yet"
+                "the certificate has expired and no coordinator is available to renew it; will \
+                 retry"
             );
             Ok(over)
         }

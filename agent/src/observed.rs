@@ -10,15 +10,21 @@ use tokio_util::sync::CancellationToken;
 /// What is shown, for whoever reads it.
 pub fn describe() {
     for (name, what) in [
-        ("steading_agent_ready", "Whether a coordinator knows this agent, and it takes jobs."),
-        ("steading_agent_jobs", "Jobs that run here."),
-        ("steading_agent_slots", "Jobs that can run here at once."),
+        (
+            "steading_agent_ready",
+            "Whether this agent is connected to a coordinator and accepting jobs.",
+        ),
+        ("steading_agent_jobs", "Number of jobs running on this agent."),
+        ("steading_agent_slots", "Maximum number of jobs that this agent can run at once."),
     ] {
         describe_gauge!(name, Unit::Count, what);
     }
-    describe_counter!("steading_agent_steps_total", "Steps of jobs that ended, by what they took.");
+    describe_counter!(
+        "steading_agent_steps_total",
+        "Steps of finished jobs, by cache result (hit, miss or uncached)."
+    );
     let fetched =
-        "Blobs that were brought into its store, by whether from a peer or a coordinator.";
+        "Bytes of blobs fetched into this agent's store, by source (peer or coordinator).";
     describe_counter!("steading_agent_fetched_bytes_total", Unit::Bytes, fetched);
 }
 
@@ -47,8 +53,8 @@ impl Health {
     pub fn is_ready(&self) -> Result<(), String> {
         let known = self.0.lock();
         match &known.lack {
-            Some(lack) => Err(format!("it takes no jobs: {lack}")),
-            None if !known.is_connected => Err("no coordinator has a session with it".to_owned()),
+            Some(lack) => Err(format!("not accepting jobs: {lack}")),
+            None if !known.is_connected => Err("not connected to a coordinator".to_owned()),
             None => Ok(()),
         }
     }

@@ -71,7 +71,7 @@ impl Neighbours {
         if let Some((address, store)) = listen.zip(blobs.local()) {
             let listener = TcpListener::bind(address).await;
             let listener =
-                listener.with_context(|| format!("cannot serve other agents at {address}"))?;
+                listener.with_context(|| format!("cannot listen for peer agents on {address}"))?;
             told = endpoint.unwrap_or(format!("https://{}", listener.local_addr()?));
             serving.spawn(lend(listener, Arc::clone(&identity), store.clone(), key));
         }
@@ -107,7 +107,7 @@ impl OfJob {
         match tokio::time::timeout(ANSWER_MAX, client.share_tree(request)).await {
             Ok(Ok(answer)) => answer.into_inner().holders,
             failed => {
-                tracing::debug!(?failed, "no holders are named");
+                tracing::debug!(?failed, "cannot get the list of peers from the coordinator");
                 Vec::new()
             }
         }
@@ -142,7 +142,7 @@ impl Peers for OfJob {
             endpoint,
             ?fault,
             ?left_alone,
-            "another agent is not asked for blobs"
+            "temporarily not fetching blobs from this peer"
         );
         if fault == Fault::WrongBytes {
             self.ask(v1::ShareTreeRequest { liar: holder.to_owned(), ..Default::default() }).await;

@@ -43,7 +43,8 @@ impl Command {
             self.env.iter().find(|(name, it)| name.len() + it.len() + 2 > VARIABLE_BYTES_MAX);
         match long.filter(|_| error.kind() == io::ErrorKind::ArgumentListTooLong) {
             Some((name, _)) => format!(
-                "the variable `{name}` has more than the {} KiB that Linux passes on: use a file",
+                "environment variable `{name}` exceeds the Linux limit of {} KiB; pass the value \
+                 in a file",
                 VARIABLE_BYTES_MAX >> 10
             ),
             None => error.to_string(),
@@ -172,17 +173,17 @@ impl OutputSink for Vec<u8> {
 /// Why a process could not be run, or its end not be told.
 #[derive(Debug, thiserror::Error)]
 pub enum SupervisorError {
-    #[error("the supervisor process cannot be started as `{program}`")]
+    #[error("cannot start the supervisor process `{program}`")]
     Start {
         program: String,
         #[source]
         source: io::Error,
     },
-    #[error("`{program}` cannot be started: {reason}")]
+    #[error("cannot start `{program}`: {reason}")]
     NotStarted { program: String, reason: String },
-    #[error("the supervisor process is gone")]
+    #[error("lost the connection to the supervisor process")]
     Gone(#[source] io::Error),
-    #[error("the supervisor process spoke out of turn: {what}")]
+    #[error("unexpected message from the supervisor process: {what}")]
     Protocol { what: String },
 }
 

@@ -118,12 +118,13 @@ impl JobDoor {
         let is_late = tokio::time::timeout(DRAIN_MAX, door.drained()).await.is_err();
         let Fared { hits, misses, kept, lost, trouble } = door.fared()?.borrow().clone();
         let trouble =
-            if is_late { Some("the farm did not take all in time".to_owned()) } else { trouble };
-        let counts = format!("cache of build tools: {hits} found, {misses} not found, {kept} kept");
+            if is_late { Some("the upload to the farm timed out".to_owned()) } else { trouble };
+        let counts = format!("build tool cache: {hits} hits, {misses} misses, {kept} stored");
         match trouble {
-            Some(why) => Some(format!("##[warning]{counts}, {lost} not kept: {why}")),
+            Some(why) => Some(format!("##[warning]{counts}, {lost} not stored: {why}")),
             None if misses > 0 && !self.mode.writes() => Some(format!(
-                "[steading] {counts}: this job only reads, for its secrets or by its `cache-mode`"
+                "[steading] {counts}; the cache is read-only for this job because of its secrets \
+                 or its `cache-mode`"
             )),
             None => (hits + misses + kept > 0).then(|| format!("[steading] {counts}")),
         }

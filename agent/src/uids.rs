@@ -80,7 +80,7 @@ impl Uids {
             .recursive(true)
             .mode(0o700)
             .create(dir)
-            .with_context(|| format!("cannot make `{}`", dir.display()))?;
+            .with_context(|| format!("cannot create `{}`", dir.display()))?;
         if let Some(base) = base {
             // Each job's sandboxes have a user of their own, too.
             let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
@@ -88,12 +88,13 @@ impl Uids {
             let ranges = base / RANGE..=last / RANGE;
             anyhow::ensure!(
                 !ranges.contains(&(OUTER_ID / RANGE)),
-                "user ids from {base} to {last} reach into the {RANGE} up to {OUTER_ID}, which sandboxes have: begin at {FIRST}"
+                "user IDs {base} to {last} overlap the {RANGE} IDs up to {OUTER_ID}, which are \
+                 reserved for sandboxes; start the range at {FIRST}"
             );
             let locks: Option<Vec<File>> =
                 ranges.map(|range| lock(dir, range)).collect::<anyhow::Result<_>>()?;
             let locks = locks.with_context(|| {
-                format!("another agent of this machine uses the user ids from {base} on")
+                format!("another agent on this machine is using the user IDs starting at {base}")
             })?;
             return Ok(Self { base, _locks: locks });
         }
@@ -104,7 +105,8 @@ impl Uids {
             }
         }
         anyhow::bail!(
-            "{} agents of this machine use all user ids that there are for jobs",
+            "no user IDs are left for jobs: all ranges are in use by {} other agents on this \
+             machine",
             ranges.len()
         )
     }
@@ -172,7 +174,7 @@ mod tests {
         assert_eq!(Uids::take(dir.path(), Some(61_000), 8).unwrap().base(), 61_000);
         for base in [64_000, 64_998] {
             let refused = Uids::take(dir.path(), Some(base), 2).unwrap_err();
-            assert!(refused.to_string().contains("which sandboxes have"), "{refused}");
+            assert!(refused.to_string().contains("reserved for sandboxes"), "{refused}");
         }
         drop(first);
         assert_eq!(Uids::take(dir.path(), None, 8).unwrap().base(), 70_000);

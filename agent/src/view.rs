@@ -214,7 +214,7 @@ pub(crate) fn attempt(view: &str) -> ExitCode {
         if root()? == before {
             Ok(())
         } else {
-            Err(io::Error::other("the agent has a root of its own"))
+            Err(io::Error::other("the agent is running in a chroot"))
         }
     };
     match there_and_back() {
@@ -251,7 +251,7 @@ fn changes() -> io::Result<Vec<Changed>> {
             continue;
         }
         if all.len() == OWN_MAX {
-            return Err(io::Error::other("too many folders were made for a job's root"));
+            return Err(io::Error::other("the job's root file system has too many directories"));
         }
         for entry in fs::read_dir(&folder)? {
             ahead.push(entry?.path());
@@ -348,13 +348,17 @@ impl View {
             let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
             let (processes, hidden) = (below(&root, Path::new("/proc")), "hidepid=invisible");
             if let Err(error) = mount(Some("proc"), &processes, Some("proc"), flags, Some(hidden)) {
-                tracing::debug!(%error, "a job sees the machine's processes");
+                tracing::debug!(%error, "cannot hide the machine's other processes from the job");
             }
         }
         if let Some(home) = &self.home
             && let Err(error) = home.tell(&job_path, &root)
         {
-            tracing::debug!(%error, "programs that do not ask HOME find the person's");
+            tracing::debug!(
+                %error,
+                "cannot override the user's home directory; programs that ignore HOME will use \
+                 the real one"
+            );
         }
         if missing.is_empty() {
             return Ok(false);
@@ -436,7 +440,7 @@ fn show_again(entry: &DirEntry, new: &Path, missing: &[&Path], depth: usize) -> 
 fn bind(from: &Path, to: &Path) -> io::Result<()> {
     mount(Some(from), to, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE).map_err(|errno| {
         let error = io::Error::from(errno);
-        let text = format!("cannot show `{}` at `{}`: {error}", from.display(), to.display());
+        let text = format!("cannot bind-mount `{}` at `{}`: {error}", from.display(), to.display());
         io::Error::new(error.kind(), text)
     })
 }

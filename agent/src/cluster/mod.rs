@@ -193,7 +193,7 @@ impl Cluster {
         self.shared.place.send_if_modified(|place| {
             let moved = place.endpoint != current;
             if moved {
-                tracing::info!(endpoint = current, "another coordinator is asked");
+                tracing::info!(endpoint = current, "switching to another coordinator");
                 place.endpoint = current;
             }
             place.tries += u64::from(at_once);
@@ -279,8 +279,8 @@ impl Cluster {
         if strangers.len() < STRANGERS_MAX && strangers.insert(endpoint.to_owned()) {
             tracing::error!(
                 endpoint,
-                "whoever listens there is no coordinator of this agent's farm: if that was made \
-                 anew, let the agent join it with --join TOKEN"
+                "the server at this endpoint is not a coordinator of this agent's farm; if the \
+                 farm was re-created, restart the agent with `--join TOKEN`"
             );
         }
     }
@@ -296,7 +296,7 @@ impl Cluster {
         let mut channel = match self.channel(&endpoint, lane) {
             Ok(channel) => channel,
             Err(error) => {
-                tracing::warn!(%error, "a coordinator cannot be spoken to");
+                tracing::warn!(%error, "cannot connect to the coordinator");
                 self.update(|book| book.failed(&endpoint));
                 return Ok(unavailable(error.to_string()));
             }
@@ -308,7 +308,7 @@ impl Cluster {
         let answer = tokio::select! {
             answer = call => answer,
             () = self.left(&endpoint), if lane != Lane::Blobs => {
-                return Ok(unavailable("another coordinator leads"));
+                return Ok(unavailable("the leader changed"));
             }
         };
         match &answer {

@@ -26,7 +26,10 @@ impl Cluster {
                 let (path, text) =
                     (path.clone(), format!("{head}{}\n", cluster.known().join("\n")));
                 if let Ok(Err(error)) = blocking(move || replace(&path, text.as_bytes())).await {
-                    tracing::warn!(%error, "the coordinators are not noted for the next start");
+                    tracing::warn!(
+                        %error,
+                        "cannot save the list of coordinators for the next start"
+                    );
                 }
             }
         }

@@ -72,7 +72,7 @@ impl Cluster {
                 false
             });
             if let Some(status) = failed {
-                tracing::debug!(endpoint, %status, "a coordinator is not heard");
+                tracing::debug!(endpoint, %status, "standby connection to the coordinator failed");
                 if status.code() == Code::Unimplemented {
                     tokio::time::sleep(OLD_VERSION_PAUSE).await;
                 } else if is_broken(&status) {

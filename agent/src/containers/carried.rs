@@ -31,7 +31,7 @@ impl Containers {
         let carried = carried.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
         carried.map_err(|error| {
             let program = program.display();
-            NotHad::config(format!("`{program}` cannot be copied for containers: {error}"))
+            NotHad::config(format!("cannot copy `{program}` for use in containers: {error}"))
         })
     }
 
@@ -57,7 +57,9 @@ impl Containers {
             fs::rename(new, sudo)
         });
         let made = made.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
-        made.map_err(|error| NotHad::config(format!("`sudo` cannot be written: {error}")))?;
+        made.map_err(|error| {
+            NotHad::config(format!("cannot write the `sudo` wrapper for containers: {error}"))
+        })?;
         Ok(format!("{}/{TOOLS}", portable::SEEN))
     }
 

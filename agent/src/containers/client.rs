@@ -144,7 +144,7 @@ async fn send(
 
 /// Another engine would say as much.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the engine says more than is heard")]
+#[error("the container engine's response is too large")]
 struct TooMuch;
 
 /// Whether an engine was not heard to the end.

@@ -41,7 +41,7 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
     let Ok(Ok((containers, networks, volumes, built))) =
         tokio::time::timeout(ANSWER_MAX, listed).await
     else {
-        tracing::warn!("an engine does not say what a job's `docker compose` left");
+        tracing::warn!("cannot list the resources left by the job's `docker compose`");
         return false;
     };
     let mut is_gone = true;
@@ -54,7 +54,7 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
     for volume in volumes.volumes.unwrap_or_default() {
         let removed = engine.remove_volume(&volume.name, None::<RemoveVolumeOptions>).await;
         if let Err(error) = removed {
-            tracing::warn!(%error, volume = volume.name, "a job's volume stays");
+            tracing::warn!(%error, volume = volume.name, "cannot remove the job's volume");
             is_gone = false;
         }
     }
@@ -66,7 +66,7 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
         let names = if others.is_empty() { vec![image.id] } else { own };
         for name in names {
             if let Err(error) = engine.remove_image(&name, None::<RemoveImageOptions>, None).await {
-                tracing::warn!(%error, image = name, "a job's image stays");
+                tracing::warn!(%error, image = name, "cannot remove the job's image");
             }
         }
     }

@@ -131,7 +131,7 @@ impl Containers {
         let Blueprint { body, mounts, .. } = &mut blueprint;
         let image = body.image.clone().unwrap_or_default();
         let failed = |what: &str, (class, why): (FailureClass, String)| {
-            let message = format!("the container of `{image}` cannot be {what}: {why}");
+            let message = format!("cannot {what} a container from image `{image}`: {why}");
             NotHad::new(class, message)
         };
         let own = mount(&self.programs(), portable::SEEN);
@@ -161,7 +161,7 @@ impl Containers {
         let of_machine =
             gethostname().ok().filter(|_| is_machine).and_then(|it| it.into_string().ok());
         let hostname = body.hostname.clone().or(of_machine);
-        let made = self.create(engine, blueprint).await.map_err(|why| failed("made", why))?;
+        let made = self.create(engine, blueprint).await.map_err(|why| failed("create", why))?;
         // Engines set it so, and steps find their own container by it.
         let hostname = hostname.unwrap_or_else(|| made.id.chars().take(SHORT_ID).collect());
         environment.entry("HOSTNAME".to_owned()).or_insert(hostname);
@@ -190,7 +190,7 @@ impl Containers {
             Ok(container) => Ok(container),
             Err(why) => {
                 made.remove().await;
-                Err(failed("started", why))
+                Err(failed("start", why))
             }
         }
     }
@@ -234,7 +234,13 @@ impl Containers {
             match engine.create_container(options, body.clone()).await {
                 // It becomes part of a file's name.
                 Ok(made) if !made.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
-                    return Err((FailureClass::Config, format!("its id is `{}`", made.id)));
+                    return Err((
+                        FailureClass::Config,
+                        format!(
+                            "the container engine returned an invalid container ID `{}`",
+                            made.id
+                        ),
+                    ));
                 }
                 Ok(made) => return Ok(Made { engine: engine.clone(), id: made.id }),
                 // Somebody else has the name; in the job's network it has it all the same.
@@ -350,7 +356,7 @@ impl Container {
             // The engine saw to its groups.
             Some([0, _, ..]) => Ok((None, Vec::new())),
             Some([user, group, more @ ..]) => Ok((Some((*user, *group)), more.to_vec())),
-            _ => Err(format!("its user is `{said}`")),
+            _ => Err(format!("cannot determine the container's user: unexpected output `{said}`")),
         }
     }
 
@@ -368,7 +374,10 @@ impl Container {
         let words: Vec<&str> =
             [OWNER_COMMAND].into_iter().chain(folders.iter().map(String::as_str)).collect();
         if let Err(why) = self.run_own(&words, OWN_MAX).await {
-            tracing::warn!(why, "files that a job made in its container stay its root's");
+            tracing::warn!(
+                why,
+                "cannot restore ownership of the files that the job created in its container"
+            );
         }
     }
 
@@ -378,7 +387,9 @@ impl Container {
         // Nobody makes more, and no lease holds what follows.
         match self.supervisor.end_job().await {
             Ok(_) => self.give_back(workspace).await,
-            Err(error) => tracing::warn!(%error, "a container's supervisor is lost"),
+            Err(error) => {
+                tracing::warn!(%error, "lost the connection to the container's supervisor")
+            }
         }
         self.remove().await
     }
@@ -386,7 +397,7 @@ impl Container {
     /// False: the engine may have it still.
     pub(super) async fn remove(self) -> bool {
         if let Err(error) = self.supervisor.stop().await {
-            tracing::warn!(%error, "a container's supervisor cannot be waited for");
+            tracing::warn!(%error, "cannot wait for the container's supervisor to exit");
         }
         self.made.remove().await
     }

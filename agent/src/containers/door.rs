@@ -38,7 +38,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("no way out of the container: {error}");
+            eprintln!("port forwarder failed: {error}");
             ExitCode::FAILURE
         }
     }

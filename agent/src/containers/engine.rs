@@ -158,7 +158,11 @@ pub(super) async fn pull(
         // No registry has it: each job makes its own, and that is the one which it wants.
         Err(error) => match engine.engine.inspect_image(&image, PLAINLY).await {
             Ok(made) => {
-                tracing::warn!(image, "is not the one that the run's first job had: {error}");
+                tracing::warn!(
+                    image,
+                    "using a local image that may differ from the one used by the run's first job: \
+                     {error}"
+                );
                 Ok(about(image, made))
             }
             Err(_) => Err(error),
@@ -198,7 +202,7 @@ async fn refresh(
         // Some engines ask a registry for what was made here, too; nobody logs in for that.
         let kind = if login.is_some() { "##[warning]" } else { "" };
         return say(&format!(
-            "{kind}{image} is used as it is here, for its registry gives none: {}",
+            "{kind}Using the local copy of {image} because the pull failed: {}",
             said(&error)
         ));
     }
@@ -250,9 +254,11 @@ async fn bring(
             }
             Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
             Err(_) if tried > PULLS_MAX => {
-                return Err(NotHad::config(format!("the image `{image}` does not stay here")));
+                return Err(NotHad::config(format!(
+                    "image `{image}` is still missing after it was pulled"
+                )));
             }
-            Err(_) => say(&format!("Pulls {image}")),
+            Err(_) => say(&format!("Pulling {image}")),
         }
         match create(engine, image, platform, login, STALLS_MAX).await {
             // It is asked for once more.
@@ -276,7 +282,7 @@ fn failed(image: &str, error: &Error) -> NotHad {
         error if answers(error) => FailureClass::ImagePull,
         _ => FailureClass::AgentLost,
     };
-    NotHad::new(class, format!("the image `{image}` cannot be had: {}", said(error)))
+    NotHad::new(class, format!("cannot pull image `{image}`: {}", said(error)))
 }
 
 /// Whether it would say so again, and elsewhere, too: there is no such image, or no image of that name can

@@ -36,7 +36,11 @@ impl Images {
         }
         let noted = fs::create_dir_all(&self.dir).and_then(|()| fs::write(&path, image));
         if let Err(error) = noted {
-            tracing::warn!(%error, image, "is never removed, for it cannot be noted");
+            tracing::warn!(
+                %error,
+                image,
+                "cannot record the use of the image, so it may never be cleaned up"
+            );
         }
     }
 
@@ -47,13 +51,13 @@ impl Images {
             let Ok(image) = fs::read_to_string(&path) else { continue };
             match engine.remove_image(&image, None::<RemoveImageOptions>, None).await {
                 Ok(_) => {
-                    tracing::info!(image, "is removed, for the disk has no room");
+                    tracing::info!(image, "removed an image to free disk space");
                     let _ = fs::remove_file(path);
                     return true;
                 }
                 Err(error) if is_missing(&error) => drop(fs::remove_file(path)),
                 // A container has it.
-                Err(error) => tracing::debug!(%error, image, "stays"),
+                Err(error) => tracing::debug!(%error, image, "cannot remove the image"),
             }
         }
         false

@@ -38,7 +38,8 @@ pub(super) async fn give_back(
         Err(error) => {
             tracing::warn!(
                 why = error.message,
-                "files that a service made in its job's folders stay its own"
+                "cannot restore ownership of the files that a service created in the job's \
+                 directories"
             );
             true
         }

@@ -18,8 +18,8 @@ const ANSWER_S_MAX: u64 = 120;
 const ALIVE_MAX: Duration = Duration::from_secs(10);
 
 /// What to do where none is.
-const AWAY: &str = "no engine answers here: start Docker or Podman's socket, join its group, or name it \
-                    in DOCKER_HOST";
+const AWAY: &str = "no container engine is reachable; start Docker or the Podman socket, add this \
+                    user to the socket's group, or set `DOCKER_HOST`";
 
 /// The machine's engine, for jobs that may have it.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Machine {
         connected.map_err(|why| {
             let class =
                 if self.is_watched { FailureClass::AgentLost } else { FailureClass::Config };
-            NotHad::new(class, format!("the job wants a container, and {why}"))
+            NotHad::new(class, format!("cannot start the job's containers: {why}"))
         })
     }
 
@@ -74,10 +74,11 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
         let engine = unversioned(engine);
         match tokio::time::timeout(alive_max, engine.ping()).await {
             Ok(Ok(_)) => return Ok((engine, socket)),
-            Ok(Err(error)) => tracing::debug!(%error, path, "no engine"),
+            Ok(Err(error)) => tracing::debug!(%error, path, "no container engine at this socket"),
             Err(_) => {
                 hangs = Some(format!(
-                    "the engine at `{path}` has said nothing for {alive_max:?}: restart it"
+                    "the container engine at `{path}` did not respond within {alive_max:?}; \
+                     restart it"
                 ));
             }
         }
@@ -92,7 +93,7 @@ fn known() -> Result<Vec<PathBuf>, String> {
     };
     match host.strip_prefix("unix://") {
         Some(path) => Ok(vec![path.into()]),
-        None => Err(format!("DOCKER_HOST is `{host}`, want `unix://PATH`")),
+        None => Err(format!("unsupported `DOCKER_HOST` value `{host}`: expected `unix://PATH`")),
     }
 }
 

@@ -54,7 +54,10 @@ impl Made {
                 let mut heard = heard.lock();
                 if heard.len() < SAID_BYTES_MAX {
                     let said = String::from_utf8_lossy(&message);
-                    tracing::warn!(said = said.trim(), "a container's supervisor");
+                    tracing::warn!(
+                        said = said.trim(),
+                        "the container's supervisor wrote to stderr"
+                    );
                     heard.push_str(&said);
                 }
                 Ok(Bytes::new())
@@ -79,7 +82,10 @@ impl Made {
     pub(super) async fn remove(&self) -> bool {
         let gone = tokio::time::timeout(ANSWER_MAX, self.remove_now()).await;
         gone.unwrap_or_else(|_| {
-            tracing::error!(id = self.id, "an engine does not answer: a container stays");
+            tracing::error!(
+                id = self.id,
+                "cannot remove the container: the container engine is not responding"
+            );
             false
         })
     }
@@ -96,14 +102,14 @@ impl Made {
                 && let Err(error) = engine.remove_container(id, Some(options.clone())).await
                 && !is_missing(&error)
             {
-                tracing::debug!(%error, id, "a container is not removed");
+                tracing::debug!(%error, id, "request to remove the container failed");
             }
             match engine.inspect_container(id, None).await {
                 Err(error) if is_missing(&error) => return true,
                 _ => tokio::time::sleep(GONE_POLL).await,
             }
         }
-        tracing::warn!(id, "a container stays");
+        tracing::warn!(id, "the container still exists after repeated attempts to remove it");
         false
     }
 }

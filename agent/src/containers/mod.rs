@@ -177,7 +177,9 @@ impl Containers {
     async fn connect(&self) -> Result<(Docker, PathBuf), NotHad> {
         let machine = self.0.machine.as_ref();
         machine
-            .ok_or_else(|| NotHad::config("the machine's engine is not for jobs"))?
+            .ok_or_else(|| {
+                NotHad::config("jobs on this agent may not use the machine's container engine")
+            })?
             .connect()
             .await
     }
@@ -216,8 +218,9 @@ impl JobContainers {
     fn containers(&self) -> Result<&Containers, NotHad> {
         let (containers, ..) = self.of.as_ref().ok_or_else(|| {
             NotHad::config(
-                "this agent runs no containers: `stead agent --containers shared` does, or `trusted` \
-                 for jobs that may do with its machine what they like",
+                "containers are disabled on this agent; start it with `stead agent --containers \
+                 shared`, or with `--containers trusted` if jobs may have full control of the \
+                 machine",
             )
         })?;
         Ok(containers)
@@ -284,9 +287,8 @@ impl JobContainers {
             });
             let wait = |port: u16, who: &str| {
                 // It may be somebody else's.
-                let who =
-                    if self.own.is_some() { "another job" } else { &format!("the job `{who}`") };
-                say(&format!("waits for port {port} of this machine, which {who} has"));
+                let who = if self.own.is_some() { "another job" } else { &format!("job `{who}`") };
+                say(&format!("Waiting for port {port}, which is in use by {who} on this machine"));
             };
             let turn = async { turn = Some(turns.take(ports, &wanted.name, wait).await) };
             tokio::join!(try_join_all(images), turn).0
@@ -375,7 +377,7 @@ impl JobContainers {
     /// Gives the steps' container what jobs expect of a machine.
     async fn make_machine(&mut self) -> Result<(), NotHad> {
         let failed = |why: String| {
-            NotHad::config(format!("the job's image cannot stand for a machine: {why}"))
+            NotHad::config(format!("cannot use the job's image as a runner machine: {why}"))
         };
         let tools = self.containers()?.clone().tools().await?;
         let Some(steps) = &mut self.steps else { return Ok(()) };
@@ -385,7 +387,7 @@ impl JobContainers {
         let mut taken = BTreeSet::new();
         for service in &mut self.services {
             for (own, at) in &mut service.ports {
-                let wanted: u16 = at.parse().map_err(|_| failed(format!("port `{at}`")))?;
+                let wanted: u16 = at.parse().map_err(|_| failed(format!("invalid port `{at}`")))?;
                 // Two services may have the same one, and nobody said which is where.
                 let port = (wanted..=u16::MAX).find(|port| taken.insert(*port)).unwrap_or(wanted);
                 *at = port.to_string();

@@ -71,7 +71,8 @@ pub(super) async fn create(
             // By its name, as it stands in what the engine says of containers.
             Ok(_) => return Ok(name),
             Err(error) if tried == NETWORKS_TRIED_MAX || !answers(&error) => {
-                let message = format!("the job's network cannot be made: {}", said(&error));
+                let message =
+                    format!("cannot create the job's container network: {}", said(&error));
                 return Err(NotHad::new(FailureClass::AgentLost, message));
             }
             Err(_) => tried += 1,
@@ -153,12 +154,15 @@ async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
 async fn is_gone(id: &str, removed: impl Future<Output = Result<(), Error>>) -> bool {
     match tokio::time::timeout(2 * ANSWER_MAX, removed).await {
         Ok(Err(error)) if !is_missing(&error) => {
-            tracing::warn!(%error, id, "a job's network stays");
+            tracing::warn!(%error, id, "cannot remove the job's container network");
             false
         }
         Ok(_) => true,
         Err(_) => {
-            tracing::error!(id, "an engine does not answer: a job's network stays");
+            tracing::error!(
+                id,
+                "cannot remove the job's container network: the container engine is not responding"
+            );
             false
         }
     }

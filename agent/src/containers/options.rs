@@ -64,10 +64,12 @@ impl Options {
         let mut words = split(line, false).into_iter();
         while let Some(word) = words.next() {
             let (name, given) = named(&word).ok_or_else(|| {
-                let why = format!("`{word}` in `options` is no option of `docker create`");
+                let why = format!("`{word}` in `options` is not a `docker create` option");
                 match line.contains('\'') {
                     true => {
-                        format!("{why}: single quotes keep no words together there, double ones do")
+                        format!(
+                            "{why}; use double quotes to group words, because single quotes do not"
+                        )
                     }
                     false => why,
                 }
@@ -75,7 +77,7 @@ impl Options {
             let value = match given {
                 Some(value) => value,
                 None if SWITCHES.contains(&name) => "true".to_owned(),
-                None => words.next().ok_or_else(|| format!("`--{name}` has no value"))?,
+                None => words.next().ok_or_else(|| format!("`--{name}` requires a value"))?,
             };
             options.set(name, &value).map_err(|why| format!("`--{name}` in `options`: {why}"))?;
         }
@@ -136,7 +138,7 @@ impl Options {
         let is_on = || match value {
             "true" | "1" => Ok(Some(true)),
             "false" | "0" => Ok(Some(false)),
-            _ => Err(format!("`{value}` is neither `true` nor `false`")),
+            _ => Err(format!("expected `true` or `false`, found `{value}`")),
         };
         let host = self.host();
         match name {
@@ -178,7 +180,7 @@ impl Options {
             "cgroupns" => {
                 let mode = value
                     .parse()
-                    .map_err(|_| format!("`{value}` is neither `host` nor `private`"))?;
+                    .map_err(|_| format!("expected `host` or `private`, found `{value}`"))?;
                 host.cgroupns_mode = Some(mode);
             }
             "runtime" => host.runtime = text(),
@@ -197,8 +199,8 @@ impl Options {
             "mount" => host.mounts.get_or_insert_default().push(mount(value)?),
             _ => {
                 return Err(
-                    "this is no option of `docker create` that is known here (what the image's \
-                            program takes belongs to a service's `command`)"
+                    "unknown or unsupported `docker create` option; put arguments for the image's \
+                     program in the service's `command`"
                         .to_owned(),
                 );
             }
@@ -294,11 +296,11 @@ fn insert(map: &mut Option<HashMap<String, String>>, value: &str) {
 }
 
 fn number(value: &str) -> Result<i64, String> {
-    value.parse().map_err(|_| format!("`{value}` is no whole number"))
+    value.parse().map_err(|_| format!("expected an integer, found `{value}`"))
 }
 
 fn decimal(value: &str) -> Result<f64, String> {
-    value.parse().map_err(|_| format!("`{value}` is no number"))
+    value.parse().map_err(|_| format!("expected a number, found `{value}`"))
 }
 
 /// Bytes, as in `512m`.
@@ -308,13 +310,14 @@ fn size(value: &str) -> Result<i64, String> {
     let units = [('k', 10), ('m', 20), ('g', 30), ('t', 40)];
     let unit = units.iter().find(|(unit, _)| short.ends_with(*unit));
     let number = unit.map_or(short, |(unit, _)| short.trim_end_matches(*unit)).trim();
-    let bytes = decimal(number).map_err(|_| format!("`{value}` is no size, as `512m` is"))?;
+    let bytes =
+        decimal(number).map_err(|_| format!("expected a size such as `512m`, found `{value}`"))?;
     Ok((bytes * f64::from(1 << 10_u32).powi(unit.map_or(0, |(_, bits)| bits / 10))) as i64)
 }
 
 /// Nanoseconds, as in `1m30s`.
 fn duration(value: &str) -> Result<i64, String> {
-    let wrong = || format!("`{value}` is no time, as `1m30s` is");
+    let wrong = || format!("expected a duration such as `1m30s`, found `{value}`");
     let (mut rest, mut whole) = (value, Duration::ZERO);
     // As Go reads them: zero alone needs no unit.
     while !rest.is_empty() && value != "0" {
@@ -350,7 +353,7 @@ fn device(value: &str) -> DeviceMapping {
 /// `no`, `always`, `unless-stopped`, or `on-failure[:TIMES]`.
 fn restart(value: &str) -> Result<RestartPolicy, String> {
     let (name, times) = value.split_once(':').map_or((value, None), |(n, t)| (n, Some(t)));
-    let name = name.parse().map_err(|_| format!("`{value}` is no way to restart"))?;
+    let name = name.parse().map_err(|_| format!("unknown restart policy `{value}`"))?;
     let maximum_retry_count = times.map(number).transpose()?;
     Ok(RestartPolicy { name: Some(name), maximum_retry_count })
 }
@@ -368,7 +371,7 @@ fn gpus(value: &str) -> Result<DeviceRequest, String> {
 
 /// `NAME=SOFT[:HARD]`.
 fn ulimit(value: &str) -> Result<ResourcesUlimits, String> {
-    let (name, limits) = value.split_once('=').ok_or("want `NAME=SOFT:HARD`")?;
+    let (name, limits) = value.split_once('=').ok_or("expected `NAME=SOFT:HARD`")?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let (soft, hard) = (Some(number(soft)?), Some(number(hard)?));
     Ok(ResourcesUlimits { name: Some(name.to_owned()), soft, hard })
@@ -385,7 +388,12 @@ fn mount(value: &str) -> Result<Mount, String> {
                     "bind" => MountType::BIND,
                     "volume" => MountType::VOLUME,
                     "tmpfs" => MountType::TMPFS,
-                    _ => return Err(format!("`{value}` is no type of mount that is known here")),
+                    _ => {
+                        return Err(format!(
+                            "unsupported mount type `{value}`: expected `bind`, `volume` or \
+                             `tmpfs`"
+                        ));
+                    }
                 });
             }
             "source" | "src" => mount.source = Some(value.to_owned()),
@@ -394,7 +402,7 @@ fn mount(value: &str) -> Result<Mount, String> {
                 mount.tmpfs_options.get_or_insert_default().size_bytes = Some(size(value)?);
             }
             "readonly" | "ro" => mount.read_only = Some(matches!(value, "true" | "1")),
-            _ => return Err(format!("`{name}` of a mount is not known here")),
+            _ => return Err(format!("unsupported mount option `{name}`")),
         }
     }
     Ok(mount)
@@ -456,15 +464,18 @@ mod tests {
         for (line, want) in [
             (
                 "--requirepass x",
-                "`--requirepass` in `options`: this is no option of `docker create` that is known here \
-                 (what the image's program takes belongs to a service's `command`)",
+                "`--requirepass` in `options`: unknown or unsupported `docker create` option; put \
+                 arguments for the image's program in the service's `command`",
             ),
-            ("x", "`x` in `options` is no option of `docker create`"),
-            ("--user", "`--user` has no value"),
-            ("--memory much", "`--memory` in `options`: `much` is no size, as `512m` is"),
+            ("x", "`x` in `options` is not a `docker create` option"),
+            ("--user", "`--user` requires a value"),
+            (
+                "--memory much",
+                "`--memory` in `options`: expected a size such as `512m`, found `much`",
+            ),
             (
                 "--health-interval 5",
-                "`--health-interval` in `options`: `5` is no time, as `1m30s` is",
+                "`--health-interval` in `options`: expected a duration such as `1m30s`, found `5`",
             ),
         ] {
             assert_eq!(Options::read(line).unwrap_err(), want);

@@ -44,13 +44,16 @@ impl JobContainers {
         if self.is_stuck || !containers.answers().await {
             // What runs in the job's own container has to be ended first, however long that takes.
             self.is_stuck |= self.steps.is_none();
-            return Some(("the engine of its services does not answer", is_watched));
+            return Some((
+                "the container engine that runs the job's services is not responding",
+                is_watched,
+            ));
         }
         // They may have outlived it, one may end by itself, and a proxy may end what is idle.
         let has_ended = async || join_all(self.services.iter().map(Service::end)).await;
         (lifeline.is_cut()
             && !self.services.is_empty()
             && has_ended().await.iter().all(Option::is_some))
-        .then_some(("the engine of its services was restarted", is_watched))
+        .then_some(("the container engine that runs the job's services was restarted", is_watched))
     }
 }

@@ -162,7 +162,11 @@ impl Own {
         let folder = self.engine.spec.folder.clone();
         let removed = blocking(move || remove_tree(&folder)).await.map_err(io::Error::other);
         if let Err(error) = removed.and_then(|removed| removed) {
-            tracing::warn!(%error, "what a job's own engine had stays until the slot's next job");
+            tracing::warn!(
+                %error,
+                "cannot remove the data of the job's container engine; it remains until the \
+                 slot's next job"
+            );
         }
     }
 }
@@ -198,14 +202,17 @@ impl Engine {
     async fn begin(&self) -> Result<Docker, String> {
         self.wanted.cancel();
         self.settled.cancelled().await;
-        self.begun.get().cloned().unwrap_or_else(|| Err("it is over".to_owned()))
+        self.begun
+            .get()
+            .cloned()
+            .unwrap_or_else(|| Err("the job's container engine has stopped".to_owned()))
     }
 
     /// What is told first counts.
     fn settle(&self, begun: Result<Docker, String>) {
         let is_new = self.begun.set(begun).is_ok();
         if is_new && let Some(Err(why)) = self.begun.get() {
-            tracing::debug!(why, "a job's own engine");
+            tracing::debug!(why, "the job's container engine is unavailable");
         }
         self.settled.cancel();
     }
@@ -214,9 +221,9 @@ impl Engine {
     async fn run(&self) -> String {
         tokio::select! {
             () = self.wanted.cancelled() => (),
-            () = self.over.cancelled() => return "nobody wants it".to_owned(),
+            () = self.over.cancelled() => return "the engine was never used".to_owned(),
         }
-        let failed = |why: &str| format!("the job's own engine does not begin: {}", why.trim());
+        let failed = |why: &str| format!("cannot start the job's container engine: {}", why.trim());
         let OwnSpec { program, marks, confinement, view, lease, .. } = &self.spec;
         let mut supervisor = match Supervisor::start(program, marks, confinement) {
             Ok(supervisor) => supervisor,
@@ -237,7 +244,7 @@ impl Engine {
                     self.settle(Ok(engine.clone()));
                     keep_checked(&engine, &self.spec.folder.join(SOCKET)).await
                 }
-                Err(_) => self.settle(Err(failed(&format!("no answer in {BEGIN_MAX:?}")))),
+                Err(_) => self.settle(Err(failed(&format!("no response within {BEGIN_MAX:?}")))),
             }
             std::future::pending::<!>().await
         };
@@ -247,7 +254,10 @@ impl Engine {
             never = answers => match never {},
         }
         if let Err(error) = supervisor.stop().await {
-            tracing::warn!(%error, "the supervisor of a job's own engine cannot be waited for");
+            tracing::warn!(
+                %error,
+                "cannot wait for the supervisor of the job's container engine to exit"
+            );
         }
         failed(&String::from_utf8_lossy(said.0.make_contiguous()))
     }

@@ -23,7 +23,7 @@ pub(crate) fn user_main(arguments: &[OsString]) -> ExitCode {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let (users, groups) = (read("/etc/passwd"), read("/etc/group"));
     let Some((user, group)) = numbers_of(wanted, &users, &groups) else {
-        eprintln!("it has no user `{wanted}`");
+        eprintln!("user `{wanted}` not found in the container");
         return ExitCode::FAILURE;
     };
     let mut all = vec![user, group];
@@ -32,7 +32,7 @@ pub(crate) fn user_main(arguments: &[OsString]) -> ExitCode {
         match numbers_of(&format!("0:{more}"), &users, &groups) {
             Some((_, group)) => all.push(group),
             None => {
-                eprintln!("it has no group `{more}`");
+                eprintln!("group `{more}` not found in the container");
                 return ExitCode::FAILURE;
             }
         }
@@ -84,7 +84,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     match given {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("cannot give away what a job's folders hold: {error}");
+            eprintln!("cannot change the owner of the job's files: {error}");
             ExitCode::FAILURE
         }
     }

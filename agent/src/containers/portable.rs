@@ -67,7 +67,8 @@ fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Resul
             loader = Some(format!("{inside}/{name}"));
         }
     }
-    let loader = loader.ok_or_else(|| io::Error::other("its loader is unknown"))?;
+    let loader =
+        loader.ok_or_else(|| io::Error::other("cannot find the binary's dynamic loader"))?;
     let (loader, inside) = (CString::new(loader)?, CString::new(inside)?);
     let patched = patcher
         .set_interpreter(&loader)

@@ -33,7 +33,7 @@ pub(super) struct Port {
 ///
 /// What is wrong with it, for people.
 pub(super) fn read(text: &str) -> Result<Vec<Port>, String> {
-    let wrong = || format!("`{text}` is no port, as `5432` and `8080:80` are");
+    let wrong = || format!("invalid port `{text}`: expected a value such as `5432` or `8080:80`");
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (rest, container) = ports.rsplit_once(':').unwrap_or(("", ports));
     let (ip, host) = rest.rsplit_once(':').unwrap_or(("", rest));

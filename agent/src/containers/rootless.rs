@@ -56,7 +56,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     match done {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("the job's engine cannot be started: {error}");
+            eprintln!("cannot start rootless Podman: {error}");
             ExitCode::FAILURE
         }
     }
@@ -86,14 +86,15 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
         .stdout(Stdio::from(OwnedFd::from(theirs)))
         .spawn()?;
     ours.read_exact(&mut [0])?;
-    let first = subordinate(user).ok_or_else(|| io::Error::other("its user has no others"))?;
+    let first = subordinate(user)
+        .ok_or_else(|| io::Error::other("the job's user has no subordinate user IDs"))?;
     // Files may be given to the job's own number there, but not to the job, who is root: that would
     // be the same user twice.
     let (others, spare) = (SUBORDINATES - 1, first + SUBORDINATES - 1);
     let map = format!("0 {user} 1\n1 {first} {others}\n{user} {spare} 1\n");
     for name in ["uid_map", "gid_map"] {
         fs::write(format!("/proc/{}/{name}", engine.id()), &map).map_err(|error| {
-            let text = format!("it cannot have users of its own (`{name}`): {error}");
+            let text = format!("cannot write `{name}` for the user namespace: {error}");
             io::Error::new(error.kind(), text)
         })?;
     }
@@ -119,7 +120,9 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
     // Not closed when the engine begins.
     let passed = fcntl(io::stdin(), FcntlArg::F_DUPFD(FIRST_PASSED))?;
     if passed != FIRST_PASSED {
-        return Err(io::Error::other(format!("its socket is {passed}, want {FIRST_PASSED}")));
+        return Err(io::Error::other(format!(
+            "the socket has file descriptor {passed}, expected {FIRST_PASSED}"
+        )));
     }
     dup2_stdin(fs::File::open("/dev/null")?)?;
     let home = std::env::current_dir()?;
@@ -150,7 +153,8 @@ fn become_user(user: u32) -> io::Result<()> {
 fn id_outside() -> io::Result<String> {
     let map = fs::read_to_string("/proc/self/uid_map")?;
     let id = map.split_ascii_whitespace().nth(1);
-    id.map(str::to_owned).ok_or_else(|| io::Error::other("root is nobody outside"))
+    id.map(str::to_owned)
+        .ok_or_else(|| io::Error::other("root is not mapped to a user outside the user namespace"))
 }
 
 fn write_settings(home: &Path, user: u32) -> io::Result<()> {
@@ -170,7 +174,7 @@ fn write_settings(home: &Path, user: u32) -> io::Result<()> {
     // crun refuses a machine that has both versions.
     let names = if is_unified { ["crun", "runc"] } else { ["runc", "crun"] };
     let (name, runtime) = names.iter().find_map(known).ok_or_else(|| {
-        io::Error::other("neither `crun` nor `runc` is on PATH, of which Podman wants one")
+        io::Error::other("Podman requires `crun` or `runc`, but neither is on PATH")
     })?;
     // The job's control group holds its containers as well; no engine has to make some.
     let containers = if is_unified && name == "crun" { "cgroups=\"disabled\"\n" } else { "" };

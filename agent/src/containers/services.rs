@@ -110,13 +110,14 @@ impl Service {
         let failed = |what: &str, (class, why): (FailureClass, String)| {
             let image = &about.image;
             let message =
-                format!("the service `{name}`: the container of `{image}` cannot be {what}: {why}");
+                format!("service `{name}`: cannot {what} a container from image `{image}`: {why}");
             NotHad::new(class, message)
         };
-        let made = containers.create(engine, blueprint).await.map_err(|why| failed("made", why))?;
+        let made =
+            containers.create(engine, blueprint).await.map_err(|why| failed("create", why))?;
         if let Err(error) = engine.start_container(&made.id, None).await {
             made.remove().await;
-            return Err(failed("started", why(&error)));
+            return Err(failed("start", why(&error)));
         }
         let mut service = Self {
             name: name.to_owned(),
@@ -185,7 +186,7 @@ impl Service {
             }
             if let Some(how) = how {
                 // As on GitHub: some only do something first.
-                say(&format!("##[warning]the service `{}` does not run: {how}", self.name));
+                say(&format!("##[warning]service `{}` is not running: {how}", self.name));
                 say(&self.told().await);
             }
             return Ok(());
@@ -214,7 +215,7 @@ impl Service {
                 Ok(Ok(())) if counts => return Ok(()),
                 Ok(Ok(())) => None,
                 Ok(Err(why)) => Some(why),
-                Err(_) => Some(format!("its check takes more than {timeout:?}")),
+                Err(_) => Some(format!("timed out after {timeout:?}")),
             };
             if let Some(how) = self.end().await {
                 return Err(self.unfit(&how));
@@ -223,7 +224,9 @@ impl Service {
             if let Some(failure) =
                 failure.filter(|_| failures >= retries && Instant::now() >= until)
             {
-                return Err(self.unfit(&format!("its check `{}` fails: {failure}", test.join(" "))));
+                return Err(
+                    self.unfit(&format!("health check `{}` failed: {failure}", test.join(" ")))
+                );
             }
             rest = (rest * 2).min(CHECK_REST_MAX).min(interval);
         }
@@ -231,7 +234,7 @@ impl Service {
 
     fn unfit(&self, why: &str) -> NotHad {
         let name = &self.name;
-        NotHad::config(format!("the service `{name}` is not ready: {why}"))
+        NotHad::config(format!("service `{name}` is not ready: {why}"))
     }
 
     /// The engine's name for it.
@@ -244,14 +247,16 @@ impl Service {
         let Made { engine, id } = &self.made;
         let state = engine.inspect_container(id, None).await.ok()?.state?;
         let is_over = !state.running.unwrap_or(true) && !state.restarting.unwrap_or(false);
-        is_over.then(|| format!("it ended with exit code {}", state.exit_code.unwrap_or_default()))
+        is_over.then(|| {
+            format!("the container exited with code {}", state.exit_code.unwrap_or_default())
+        })
     }
 
     /// The end of what it said, for the job's log.
     pub(super) async fn told(&self) -> String {
         let (name, said) = (&self.name, self.log().await);
         let said = said.trim_end();
-        format!("##[group]What the service `{name}` said\n{said}\n##[endgroup]\n")
+        format!("##[group]Logs of service `{name}`\n{said}\n##[endgroup]\n")
     }
 
     /// The end of what it said, and how it ended if it did.
@@ -275,7 +280,7 @@ impl Service {
         if is_cut || lines >= LOG_LINES_MAX {
             // Half of a secret is not masked.
             let whole = said.split_once('\n').map_or("", |(_, whole)| whole);
-            said = format!("(earlier lines are left out)\n{whole}");
+            said = format!("(earlier lines omitted)\n{whole}");
         }
         if let Some(how) = self.end().await {
             if !said.is_empty() && !said.ends_with('\n') {

@@ -61,7 +61,7 @@ impl Containers {
         if *swept < wanted || is_due {
             let swept_up = tokio::time::timeout(SWEEP_MAX, sweep(engine, socket, self)).await;
             let is_gone = swept_up.unwrap_or_else(|_| {
-                tracing::warn!("the engine does not say what earlier jobs left there");
+                tracing::warn!("timed out cleaning up the containers left by earlier jobs");
                 Some(false)
             });
             // Else it was not even tried, and the next job does.
@@ -87,13 +87,13 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
     let (containers, networks) = match listed {
         Ok(listed) => listed,
         Err(error) => {
-            tracing::warn!(%error, "the engine does not say what earlier jobs left there");
+            tracing::warn!(%error, "cannot list the containers left by earlier jobs");
             return None;
         }
     };
     let mut is_gone = true;
     for Listed { id, .. } in containers.into_iter().filter(|one| is_left(&one.labels)) {
-        tracing::info!(id, "removes a container that an agent left");
+        tracing::info!(id, "removing a container left by an earlier agent process");
         is_gone &= Made { engine: engine.clone(), id }.remove().await;
     }
     if !folder.is_empty() {

@@ -107,7 +107,7 @@ impl Groups {
             locks.push(lock);
         }
         if folders.is_empty() {
-            let none = io::Error::new(io::ErrorKind::NotFound, "no controllers are mounted there");
+            let none = io::Error::new(io::ErrorKind::NotFound, "no cgroup controllers are mounted");
             return Err((PathBuf::from("/sys/fs/cgroup"), none));
         }
         Ok(Self { own: Kind::Separate(folders), _locks: locks })
@@ -125,7 +125,7 @@ impl Groups {
         };
         for folder in kind.folders() {
             if let Err((path, error)) = make_folder(folder) {
-                tracing::error!(%error, path = %path.display(), "a slot has no control group");
+                tracing::error!(%error, path = %path.display(), "cannot create the slot's cgroup");
                 return None;
             }
         }
@@ -328,7 +328,7 @@ fn make_locked(place: &Path) -> Result<(PathBuf, File), (PathBuf, io::Error)> {
             return Ok((folder, lock));
         }
     }
-    Err((place.to_owned(), io::Error::other("other agents remove what is made here")))
+    Err((place.to_owned(), io::Error::other("other agents keep removing the new cgroup")))
 }
 
 /// Ends what agents left here that are no more, and removes their groups. Whose lock is held,
@@ -362,7 +362,7 @@ fn end_orphans(folder: &Path) {
             return;
         }
         if boottime_ms() >= give_up_at_ms {
-            tracing::error!(?left, "processes of an agent that is no more cannot be killed");
+            tracing::error!(?left, "cannot kill the processes left by an earlier agent process");
             return;
         }
         for pid in left {
@@ -385,7 +385,7 @@ fn remove(folder: &Path) {
         let _ = fs::remove_dir(entry.path());
     }
     if let Err(error) = fs::remove_dir(folder) {
-        tracing::debug!(folder = %folder.display(), %error, "a control group stays");
+        tracing::debug!(folder = %folder.display(), %error, "cannot remove the cgroup");
     }
 }
 

@@ -84,17 +84,21 @@ impl Limits {
         let groups = setting.and_then(|_| match Groups::take(program) {
             Ok(groups) => Some(groups),
             Err(why) => {
-                let processes = if own_user { "not limited either" } else { "limited by user" };
+                let processes = if own_user { "not limited" } else { "limited per user" };
                 tracing::warn!(
                     why,
                     processes,
-                    "memory and CPU of jobs are not limited: the agent may not make control groups"
+                    "memory and CPU limits for jobs are not enforced: the agent cannot create \
+                     cgroups"
                 );
                 None
             }
         });
         if let Some(missing) = groups.as_ref().and_then(Groups::missing) {
-            tracing::warn!(missing, "not limited: this machine has no control groups for it");
+            tracing::warn!(
+                missing,
+                "some job limits are not enforced: this machine is missing cgroup controllers"
+            );
         }
         Self { setting, groups }
     }
@@ -128,7 +132,7 @@ impl Limits {
         if let Some(group) = self.group(slot)
             && let Err(error) = group.set(share)
         {
-            tracing::error!(%error, slot, "a job's limits cannot be set");
+            tracing::error!(%error, slot, "cannot set the job's resource limits");
         }
         Some(share)
     }

@@ -87,8 +87,9 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
             Err(_) if is_spot => break None,
             Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(PAUSE).await,
             Err(error) => anyhow::bail!(
-                "the metadata server at `{host}` does not say whether this is a spot machine: \
-                 {error}\n  hint: `--gce` is for Google's machines; elsewhere say `--spot` where it is one"
+                "cannot ask the metadata server at `{host}` whether this is a spot machine: \
+                 {error}\n  hint: `--gce` works only on Google Compute Engine; on other spot \
+                 machines, pass `--spot`"
             ),
         }
     };
@@ -98,7 +99,7 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
     };
     let ask = |entry: &'static str| async move {
         ask(host, entry, None).await.unwrap_or_else(|error| {
-            tracing::warn!(entry, %error, "the metadata server does not say");
+            tracing::warn!(entry, %error, "cannot read the entry from the metadata server");
             None
         })
     };
@@ -123,7 +124,7 @@ async fn becomes(host: &str, entry: &str, value: &str) {
                 tokio::time::sleep(PAUSE_WITHOUT).await;
             }
             Err(error) => {
-                tracing::debug!(entry, %error, "the metadata server gives no answer");
+                tracing::debug!(entry, %error, "request to the metadata server failed");
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -139,15 +140,15 @@ struct Answer {
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 enum AskError {
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Slow,
     #[error("the connection failed")]
     Io(#[from] std::io::Error),
     #[error("status {0}")]
     Status(u16),
-    #[error("this is not the metadata server")]
+    #[error("the response is not from a GCE metadata server")]
     Stranger,
-    #[error("an answer that cannot be read")]
+    #[error("malformed response")]
     Form,
 }
 
@@ -333,7 +334,7 @@ mod tests {
         tokio::time::pause();
         assert!(machine("127.0.0.1:1", true).await.unwrap().spot);
         let error = machine("127.0.0.1:1", false).await.unwrap_err().to_string();
-        assert!(error.contains("does not say whether this is a spot machine"), "{error}");
+        assert!(error.contains("whether this is a spot machine"), "{error}");
     }
 
     #[test]
@@ -344,8 +345,11 @@ mod tests {
             (format!("HTTP/1.1 200 OK{google}\r\nETag: a&b\r\n\r\nFALSE"), "FALSE -"),
             (format!("HTTP/1.1 404 Not Found{google}\r\n\r\n"), "none"),
             (format!("HTTP/1.1 500 Oops{google}\r\n\r\n"), "status 500"),
-            ("HTTP/1.1 200 OK\r\n\r\nTRUE".to_owned(), "this is not the metadata server"),
-            ("nonsense".to_owned(), "an answer that cannot be read"),
+            (
+                "HTTP/1.1 200 OK\r\n\r\nTRUE".to_owned(),
+                "the response is not from a GCE metadata server",
+            ),
+            ("nonsense".to_owned(), "malformed response"),
         ];
         for (text, want) in table {
             let got = match read(text.as_bytes()) {

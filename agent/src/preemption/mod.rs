@@ -33,9 +33,9 @@ impl Preemption {
     pub(crate) async fn none_stands(&self, health: &crate::observed::Health) {
         let mut is_told = false;
         while let Some(notice) = self.standing().await {
-            health.lacks(Some(format!("a notice of its machine's end stands: {notice}")));
+            health.lacks(Some(format!("the machine has a preemption notice: {notice}")));
             if !std::mem::replace(&mut is_told, true) {
-                tracing::warn!(notice, "this agent takes no jobs while the notice stands");
+                tracing::warn!(notice, "not accepting jobs while the preemption notice is active");
             }
             tokio::time::sleep(STANDING_POLL).await;
         }

@@ -66,7 +66,8 @@ pub(super) fn main() -> ExitCode {
 }
 
 fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
-    set_pdeathsig(Signal::SIGKILL).map_err(failed("cannot ask to die with the outer process"))?;
+    set_pdeathsig(Signal::SIGKILL)
+        .map_err(failed("cannot set the parent-death signal of the inner process"))?;
     let Order { spec, privileged } = read_order(stream)?;
     // Constant, too, where this process may say it: only programs of the last century ask.
     let _ = std::fs::write("/proc/sys/kernel/domainname", "(none)");
@@ -74,8 +75,8 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     build_root(&spec, outer_id)?;
     let path = spec.env.iter().find(|it| it.0 == "PATH").map_or("", |it| &it.1);
     let unseen = Links::place(&spec.unseen, path, &spec.cwd)
-        .map_err(failed("cannot mark what is not shown of PATH"))?;
-    sethostname(HOST_NAME).map_err(failed("cannot set the host's name"))?;
+        .map_err(failed("cannot create placeholders for the programs hidden from PATH"))?;
+    sethostname(HOST_NAME).map_err(failed("cannot set the hostname"))?;
     umask(Mode::from_bits_truncate(0o022));
     clamp_limits();
     let knocks = (!spec.network).then(Knocks::listen);
@@ -86,7 +87,7 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
 }
 
 fn read_order(stream: &mut impl io::Read) -> Result<Order, SandboxError> {
-    let broken = &failed::<io::Error>("cannot read the order");
+    let broken = &failed::<io::Error>("cannot read the request from the outer process");
     let mut length = [0; 8];
     stream.read_exact(&mut length).map_err(broken)?;
     let length = u64::from_le_bytes(length);
@@ -159,7 +160,7 @@ fn clamp_limits() {
 /// namespace end when the command is executed, because that is not root there.
 fn give_up_rights(outer_id: Option<u32>) -> Result<(), SandboxError> {
     let outer = if let Some(outer_id) = outer_id {
-        setgroups(&[]).map_err(failed("cannot leave the groups"))?;
+        setgroups(&[]).map_err(failed("cannot drop supplementary groups"))?;
         // Or the command could write there, and not open `/dev/stderr`. Who started this may have
         // given it something else.
         let _ = fchown(io::stdout(), Some(outer_id), Some(outer_id));
@@ -169,17 +170,18 @@ fn give_up_rights(outer_id: Option<u32>) -> Result<(), SandboxError> {
         setresuid(uid, uid, uid).map_err(failed("cannot change the user"))?;
         // Both are undone by the change of user: the one would leave orphans, the
         // other makes /proc/self/uid_map root's.
-        set_pdeathsig(Signal::SIGKILL).map_err(failed("cannot ask to die with the outer"))?;
-        set_dumpable(true).map_err(failed("cannot be dumpable"))?;
+        set_pdeathsig(Signal::SIGKILL)
+            .map_err(failed("cannot restore the parent-death signal of the inner process"))?;
+        set_dumpable(true).map_err(failed("cannot set the process's dumpable flag"))?;
         outer_id
     } else {
         0
     };
-    unshare(CloneFlags::CLONE_NEWUSER).map_err(failed("cannot make the user namespace"))?;
+    unshare(CloneFlags::CLONE_NEWUSER).map_err(failed("cannot create the user namespace"))?;
     map_user(USER_ID, outer, USER_ID, outer)?;
     // The command must not look into this process, which still has capabilities.
-    set_dumpable(false).map_err(failed("cannot be undumpable"))?;
-    set_no_new_privs().map_err(failed("cannot rule out new privileges"))?;
+    set_dumpable(false).map_err(failed("cannot clear the process's dumpable flag"))?;
+    set_no_new_privs().map_err(failed("cannot set `no_new_privs`"))?;
     // A kernel without filters has hardly keyrings either.
     let _ = crate::keyrings::refuse();
     Ok(())
@@ -187,7 +189,7 @@ fn give_up_rights(outer_id: Option<u32>) -> Result<(), SandboxError> {
 
 fn run_command(spec: &Spec, knocks: Option<&Knocks>) -> Report {
     let Some((program, arguments)) = spec.argv.split_first() else {
-        return Ended::NotMade("no command".into()).into();
+        return Ended::NotMade("no command to run".into()).into();
     };
     let start = |program: &Path| {
         Command::new(program)
@@ -258,5 +260,5 @@ fn reap_until(command: Pid) -> Report {
 }
 
 fn gone() -> Ended {
-    Ended::NotMade("the command is gone".into())
+    Ended::NotMade("the command exited without a status".into())
 }

@@ -37,14 +37,16 @@ pub(super) fn up() -> Result<(), SandboxError> {
         MsgFlags::empty(),
         Some(&NetlinkAddr::new(0, 0)),
     )
-    .map_err(failed("cannot ask for loopback"))?;
+    .map_err(failed("cannot send the netlink request to enable the loopback interface"))?;
 
     let mut answer = [0; 256];
     let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::empty())
-        .map_err(failed("no answer about loopback"))?;
+        .map_err(failed("no reply to the netlink request to enable the loopback interface"))?;
     match refusal(&answer[..length]) {
         None => Ok(()),
-        Some(errno) => Err(failed("cannot bring loopback up")(Error::from_raw_os_error(errno))),
+        Some(errno) => {
+            Err(failed("cannot enable the loopback interface")(Error::from_raw_os_error(errno)))
+        }
     }
 }
 

@@ -63,7 +63,7 @@ pub enum SandboxError {
         #[source]
         source: io::Error,
     },
-    #[error("the sandbox's description is not readable")]
+    #[error("cannot parse the sandbox spec")]
     Spec(#[source] serde_json::Error),
     #[error("{0}")]
     Inner(String),

@@ -26,7 +26,7 @@ const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
 pub(crate) fn private() -> Result<(), SandboxError> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
-        .map_err(at("cannot part from the outside's mounts below", Path::new("/")))
+        .map_err(at("cannot stop mount propagation to the host under", Path::new("/")))
 }
 
 pub(super) fn root(root: &Path) -> Result<(), SandboxError> {
@@ -54,7 +54,7 @@ pub(super) fn devices(root: &Path) -> Result<(), SandboxError> {
         let target = dev.join(name);
         fs::write(&target, b"").map_err(at("cannot create", &target))?;
         mount(Some(&source), &target, NONE, MsFlags::MS_BIND, NONE)
-            .map_err(at("cannot show the device", &source))?;
+            .map_err(at("cannot bind-mount the device", &source))?;
     }
     for (name, target) in [
         ("fd", "/proc/self/fd"),
@@ -63,7 +63,8 @@ pub(super) fn devices(root: &Path) -> Result<(), SandboxError> {
         ("stderr", "/proc/self/fd/2"),
         ("ptmx", "pts/ptmx"),
     ] {
-        symlink(target, dev.join(name)).map_err(at("cannot link", &dev.join(name)))?;
+        symlink(target, dev.join(name))
+            .map_err(at("cannot create the symlink", &dev.join(name)))?;
     }
     tmpfs(&folder(root, Path::new("/dev/shm"))?, "mode=1777")?;
     let pts = folder(root, Path::new("/dev/pts"))?;
@@ -83,7 +84,7 @@ pub(super) fn bind(root: &Path, bind: &Bind) -> Result<(), SandboxError> {
     let opened = bind.exact.then(|| open_exact(source)).transpose()?;
     let from = opened.as_ref().map_or_else(|| source.clone(), path_of);
     mount(Some(&from), &target, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)
-        .map_err(at("cannot show", source))?;
+        .map_err(at("cannot bind-mount", source))?;
     restrict(&target, bind.writable)?;
     if about.is_dir() {
         for below in mounts_below(&target).map_err(at("cannot list mounts in", &target))? {
@@ -106,19 +107,19 @@ pub(super) fn cover(root: &Path, cover: &Cover) -> Result<(), SandboxError> {
         return tmpfs(&target, "mode=0755,size=4k,nr_inodes=1,ro");
     }
     mount(Some("/dev/null"), &target, NONE, MsFlags::MS_BIND, NONE)
-        .map_err(at("cannot cover", &target))
+        .map_err(at("cannot hide", &target))
 }
 
 /// Opens what stands at a path, unless a link has come in its way since it was looked at.
 fn open_exact(path: &Path) -> Result<OwnedFd, SandboxError> {
     let opened = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
         .map_err(at("cannot open", path))?;
-    let is = fs::read_link(path_of(&opened)).map_err(at("cannot look up", path))?;
+    let is = fs::read_link(path_of(&opened)).map_err(at("cannot resolve", path))?;
     if is == path {
         return Ok(opened);
     }
-    let moved = io::Error::other("it was replaced by a link");
-    Err(at("cannot show", path)(moved))
+    let moved = io::Error::other("the path was replaced by a symlink");
+    Err(at("cannot bind-mount", path)(moved))
 }
 
 /// A path that leads to an open file, whatever its names are.
@@ -132,7 +133,7 @@ fn restrict(target: &Path, writable: bool) -> Result<(), SandboxError> {
     if !writable {
         flags |= MsFlags::MS_RDONLY;
     }
-    let now = statvfs(target).map_err(at("cannot look at", target))?.flags();
+    let now = statvfs(target).map_err(at("cannot read the mount flags of", target))?.flags();
     // A user namespace may not take these off what the outside mounted with them.
     for (have, keep) in [
         (FsFlags::ST_RDONLY, MsFlags::MS_RDONLY),
@@ -145,12 +146,12 @@ fn restrict(target: &Path, writable: bool) -> Result<(), SandboxError> {
             flags |= keep;
         }
     }
-    mount(NONE, target, NONE, flags, NONE).map_err(at("cannot restrict", target))
+    mount(NONE, target, NONE, flags, NONE).map_err(at("cannot set the mount flags of", target))
 }
 
 /// Makes `root` the root, and the outside unreachable.
 pub(crate) fn pivot(root: &Path) -> Result<(), SandboxError> {
-    let step = at("cannot make the root of", root);
+    let step = at("cannot change the root directory to", root);
     std::env::set_current_dir(root).map_err(at("cannot enter", root))?;
     // The old root lands on top of the new one, and is taken off again.
     pivot_root(".", ".").map_err(&step)?;
@@ -166,13 +167,14 @@ pub(super) fn enter(root: &Path) -> Result<(), SandboxError> {
         | MsFlags::MS_RDONLY
         | MsFlags::MS_NOSUID
         | MsFlags::MS_NODEV;
-    mount(NONE, "/", NONE, flags, NONE).map_err(at("cannot close the root of", root))
+    mount(NONE, "/", NONE, flags, NONE)
+        .map_err(at("cannot remount the root directory read-only at", root))
 }
 
 /// Makes sure of the folder `inside` below `root`, and returns where it is.
 pub(super) fn folder(root: &Path, inside: &Path) -> Result<PathBuf, SandboxError> {
     let path = straight(root, inside)?;
-    fs::create_dir_all(&path).map_err(at("cannot create the folder", &path))?;
+    fs::create_dir_all(&path).map_err(at("cannot create the directory", &path))?;
     Ok(path)
 }
 
@@ -185,7 +187,7 @@ pub(super) fn file(root: &Path, inside: &Path, content: &str) -> Result<PathBuf,
     if !path.exists() {
         fs::write(&path, content).map_err(at("cannot write", &path))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
-            .map_err(at("cannot open up", &path))?;
+            .map_err(at("cannot set the permissions of", &path))?;
     }
     Ok(path)
 }
@@ -195,7 +197,7 @@ pub(super) fn link(root: &Path, inside: &Path, target: &Path) -> Result<(), Sand
         folder(root, parent)?;
     }
     let path = straight(root, inside)?;
-    symlink(target, &path).map_err(at("cannot link", &path))
+    symlink(target, &path).map_err(at("cannot create the symlink", &path))
 }
 
 /// The path of `inside`, which no link may lead elsewhere: what is made there is made with this
@@ -204,13 +206,15 @@ pub(super) fn link(root: &Path, inside: &Path, target: &Path) -> Result<(), Sand
 fn straight(root: &Path, inside: &Path) -> Result<PathBuf, SandboxError> {
     let path = below(root, inside);
     if inside.components().any(|part| part == Component::ParentDir) {
-        return Err(at("cannot make a place at", inside)(io::Error::other("it has `..` in it")));
+        return Err(at("cannot create a mount point at", inside)(io::Error::other(
+            "the path contains `..`",
+        )));
     }
     let parts = path.ancestors().take_while(|above| above.parent() != Some(root) && *above != root);
     for above in parts {
         if above.is_symlink() {
-            let why = io::Error::other("a link is in its way");
-            return Err(at("cannot make a place at", above)(why));
+            let why = io::Error::other("the path is a symlink");
+            return Err(at("cannot create a mount point at", above)(why));
         }
     }
     Ok(path)

@@ -73,7 +73,7 @@ pub(super) fn main(file: &Path) -> ExitCode {
     let ended = match told {
         Ok(()) => report.ended,
         // Better no result than half of one that passes for whole.
-        Err(error) => Ended::NotMade(format!("cannot tell what was left running: {error}")),
+        Err(error) => Ended::NotMade(format!("cannot report the processes left running: {error}")),
     };
     match ended {
         Ended::Exit(code) => ExitCode::from(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
@@ -95,7 +95,8 @@ fn read_spec(file: &Path) -> Result<Spec, SandboxError> {
 }
 
 fn run(spec: Spec) -> Result<Report, SandboxError> {
-    set_pdeathsig(Signal::SIGKILL).map_err(failed("cannot ask to die with the supervisor"))?;
+    set_pdeathsig(Signal::SIGKILL)
+        .map_err(failed("cannot set the parent-death signal of the outer process"))?;
     // A core of this process is of no use, and ending by a signal must not write one.
     let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
     // The command gets the supervisor's signals itself; what ends it ends this.
@@ -107,7 +108,7 @@ fn run(spec: Spec) -> Result<Report, SandboxError> {
     if !spec.network {
         loopback::up()?;
     }
-    let (ours, theirs) = UnixStream::pair().map_err(failed("socketpair"))?;
+    let (ours, theirs) = UnixStream::pair().map_err(failed("cannot create a socket pair"))?;
     let child = start_inner(theirs)?;
     let told = converse(ours, &Order { spec, privileged });
     end_of(child, told)
@@ -127,7 +128,7 @@ fn enter_namespaces(network: bool) -> Result<bool, SandboxError> {
     // Root of a container often may not; then it is treated like an ordinary user.
     let privileged = uid.is_root() && unshare(flags).is_ok();
     if !privileged {
-        unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(failed("cannot make namespaces"))?;
+        unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(failed("cannot create namespaces"))?;
         map_user(0, uid.as_raw(), 0, gid.as_raw())?;
     }
     // Not every kernel has it, and what it hides is only the name of the cgroup.
@@ -172,13 +173,15 @@ fn converse(mut stream: UnixStream, order: &Order) -> io::Result<Option<Report>>
 }
 
 fn end_of(mut child: Child, told: io::Result<Option<Report>>) -> Result<Report, SandboxError> {
-    let status = child.wait().map_err(failed("cannot wait"))?;
+    let status = child.wait().map_err(failed("cannot wait for the inner process"))?;
     match (told, status.signal()) {
         (Ok(Some(report)), _) => Ok(report),
         // Somebody killed process 1 of the sandbox, and with it everything inside.
         (_, Some(signal)) => Ok(Ended::Signal(signal).into()),
-        (Ok(None), None) => Err(SandboxError::Inner(format!("the inner process ended: {status}"))),
-        (Err(source), None) => Err(failed("cannot talk to the inner process")(source)),
+        (Ok(None), None) => {
+            Err(SandboxError::Inner(format!("the inner process exited unexpectedly: {status}")))
+        }
+        (Err(source), None) => Err(failed("cannot communicate with the inner process")(source)),
     }
 }
 

@@ -76,5 +76,9 @@ fn run(program: &[String], file: &Path) -> Result<(), String> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(said.lines().next_back().unwrap_or("it says nothing").to_owned())
+    Err(said
+        .lines()
+        .next_back()
+        .unwrap_or("the sandbox check failed without an error message")
+        .to_owned())
 }

@@ -63,7 +63,10 @@ pub(super) async fn attempt(agent: Arc<Agent>, held: Arc<Held>, offer: v1::Offer
         return;
     }
     drop(work);
-    tracing::error!(job = held.lease.job_id, "an attempt panicked: the job is given back");
+    tracing::error!(
+        job = held.lease.job_id,
+        "an attempt panicked; returning the job to the coordinator"
+    );
     held.supervised_by(None).await;
     for mut slot in agent.slots.spoiled() {
         slot.discard().await;
@@ -238,7 +241,8 @@ async fn execute_job(
         Ok(containers) => containers,
         Err(error) => {
             place.spoil();
-            let message = format!("the job's own engine cannot listen: {error}");
+            let message =
+                format!("cannot create the socket for the job's container engine: {error}");
             return JobEnd::lost(message);
         }
     };
@@ -257,7 +261,8 @@ async fn execute_job(
     let may_serve = company.was_any() && !supervisor.has_left_nothing();
     if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_millis().div_ceil(1_000) {
         let why = format!(
-            "##[warning]the job stood still for {seconds} s: its agent heard no coordinator\n"
+            "##[warning]the job was paused for {seconds}s because its agent could not reach a \
+             coordinator\n"
         );
         logs.append(JOB_LOG_STREAM, why.as_bytes());
     }
@@ -440,7 +445,7 @@ async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Wo
     let workspace = made.map_err(|error| {
         // Another slot may do: this one is not given back.
         place.spoil();
-        let message = format!("the workspace cannot be made: {error}");
+        let message = format!("cannot create the workspace: {error}");
         JobEnd::lost(message)
     })?;
     (place.workspace, place.unseen) = (Some(workspace.clone()), false);
@@ -453,7 +458,7 @@ async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> 
     let left = match place.end_job().await {
         Ok(left) => left,
         Err(error) => {
-            tracing::warn!(%error, "supervisor is lost");
+            tracing::warn!(%error, "lost the connection to the supervisor");
             place.discard().await;
             if !end_leftovers(agent, place.index).await {
                 place.spoil();
@@ -464,16 +469,18 @@ async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> 
     let mut told: String =
         left.named.iter().map(|name| format!("Terminate orphan process: {name}\n")).collect();
     if left.killed > 0 {
-        tracing::info!(killed = left.killed, "killed what a job left running");
+        tracing::info!(killed = left.killed, "killed the processes that the job left running");
     }
     if !left.stay.is_empty() {
         let stay = left.stay.join(", ");
         tracing::error!(
             stay,
             slot = place.index,
-            "processes of a job cannot be ended: its slot is not used again"
+            "cannot kill the job's processes; the slot will not be reused"
         );
-        told.push_str(&format!("##[warning]these processes cannot be ended, and go on: {stay}\n"));
+        told.push_str(&format!(
+            "##[warning]these processes could not be killed and are still running: {stay}\n"
+        ));
         place.spoil();
     }
     if left.changed || !left.stay.is_empty() {
@@ -487,7 +494,7 @@ async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> 
 async fn end_leftovers(agent: &Agent, slot: u32) -> bool {
     let ended = agent.marks(slot).end().await;
     if let Err(pids) = &ended {
-        tracing::error!(?pids, slot, "processes of a lost supervisor cannot be ended");
+        tracing::error!(?pids, slot, "cannot kill the processes left by a lost supervisor");
     }
     ended.is_ok()
 }

@@ -14,8 +14,12 @@ pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
     let Some(workspace) = place.workspace.clone().filter(|_| !place.is_spoiled()) else { return };
     match blocking(move || workspace.clear()).await {
         Ok(Ok(())) => place.unseen = true,
-        Ok(Err(error)) => tracing::warn!(%error, slot = place.index, "a job's files stay"),
-        Err(panicked) => tracing::warn!(%panicked, slot = place.index, "a job's files stay"),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, slot = place.index, "cannot remove the job's files")
+        }
+        Err(panicked) => {
+            tracing::warn!(%panicked, slot = place.index, "cannot remove the job's files")
+        }
     }
     // There may be room now.
     agent.look_for_room().await;
@@ -48,7 +52,7 @@ pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
         return place.give();
     }
     if let Err(error) = cleared {
-        tracing::error!(%error, slot, "what a job left cannot be removed: its slot is not used again");
+        tracing::error!(%error, slot, "cannot remove the job's files; the slot will not be reused");
     }
     place.discard().await;
 }

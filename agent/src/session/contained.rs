@@ -219,7 +219,8 @@ pub(super) async fn begin(
         Ok(false) if began.elapsed() >= limit => {
             let minutes = limit.as_secs_f64() / 60.0;
             let message = format!(
-                "the job's time of {minutes} minutes is over: its containers are not ready"
+                "job timed out after {minutes} minutes while waiting for its containers to become \
+                 ready"
             );
             JobEnd {
                 conclusion: Conclusion::Cancelled,
@@ -266,7 +267,8 @@ pub(super) async fn begin(
     match workspace.clone().for_container(containers.user()) {
         Ok(workspace) => (workspace, Ok(())),
         Err(error) => {
-            let message = format!("the workspace cannot be given to the container's user: {error}");
+            let message =
+                format!("cannot make the container's user the owner of the workspace: {error}");
             (workspace, Err(JobEnd::failed(FailureClass::Config, message)))
         }
     }

@@ -96,7 +96,7 @@ impl Agent {
         }
         let window = Duration::from_millis(self.config.leave_window_ms);
         let until = Instant::now() + window;
-        tracing::info!(?window, held = self.held.leases().len(), "the agent leaves");
+        tracing::info!(?window, held = self.held.leases().len(), "the agent is shutting down");
         self.departure.leaving.cancel();
         self.held.all().iter().for_each(|held| held.signals.notice.cancel());
         let reserve = Duration::from_millis(RESERVE_MS).min(window / 2);
@@ -105,7 +105,7 @@ impl Agent {
             self.held.emptied().await;
         };
         if tokio::time::timeout_at(until, leave).await.is_err() {
-            tracing::warn!("the window is over, and not all leases are given back");
+            tracing::warn!("the shutdown window expired before all jobs were returned");
         }
         stop.cancel();
     }
@@ -133,9 +133,13 @@ impl Agent {
             .agents
             .call_for(wait, &request, async |mut client, request| client.hand_back(request).await);
         match tokio::time::timeout(wait, call).await {
-            Ok(Ok(_)) => tracing::info!(leases = unstarted.len(), "gave back what was not started"),
-            Ok(Err(status)) => tracing::warn!(%status, "what was not started is not taken back"),
-            Err(_) => tracing::warn!("coordinators are away: leases are left to run out"),
+            Ok(Ok(_)) => {
+                tracing::info!(leases = unstarted.len(), "returned the jobs that had not started")
+            }
+            Ok(Err(status)) => {
+                tracing::warn!(%status, "cannot return the jobs that had not started")
+            }
+            Err(_) => tracing::warn!("no coordinator is reachable; the leases will expire"),
         }
         for held in unstarted {
             // Its attempt ends without a word.

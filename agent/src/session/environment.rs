@@ -58,7 +58,7 @@ const TOOLS: [(&str, &str); 15] = [
 
 /// In the place of `sudo`, on a person's machine.
 const SUDO: &str = "#!/bin/sh
-echo 'sudo: this step wants to change your machine: install what it needs yourself, or run it with --sudo' >&2
+echo 'sudo: blocked because this step could modify your machine; install what the step needs yourself, or pass --sudo to allow it' >&2
 exit 1
 ";
 

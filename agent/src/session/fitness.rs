@@ -30,14 +30,17 @@ impl Agent {
         let tried = match tokio::time::timeout(SLOW, &mut tried).await {
             Ok(tried) => tried,
             Err(_) => {
-                self.room.has_fault(Some(format!("its disk does not answer: `{dir}`")));
+                self.room.has_fault(Some(format!("the disk that holds `{dir}` is not responding")));
                 let late = tokio::time::timeout(HUNG, tried).await;
                 late.map_err(|_| {
-                    anyhow::anyhow!("the disk of `{dir}` hangs: mend it, and start the agent again")
+                    anyhow::anyhow!(
+                        "the disk that holds `{dir}` is not responding; fix the disk and restart \
+                         the agent"
+                    )
                 })?
             }
         };
-        let fault = tried.unwrap_or_else(|_| Err("it can start no more threads".to_owned())).err();
+        let fault = tried.unwrap_or_else(|_| Err("cannot start new threads".to_owned())).err();
         self.room.has_fault(fault.clone());
         Ok(fault)
     }
@@ -48,7 +51,10 @@ impl Agent {
         if self.config.actions.can_fetch()
             && let Err(why) = self.library.node(path, self.config.user.of_slot(0).is_some()).await
         {
-            tracing::warn!(why, "jobs with actions go to other agents where they can");
+            tracing::warn!(
+                why,
+                "Node.js is unavailable; jobs that use actions will prefer other agents"
+            );
         }
     }
 
@@ -63,15 +69,15 @@ impl Agent {
 
 fn try_all(data_dir: &Path) -> Result<(), String> {
     let files: io::Result<Vec<File>> = (0..FILES_WANTED).map(|_| File::open("/")).collect();
-    files.map_err(|error| format!("it can open no more files: {error}"))?;
+    files.map_err(|error| format!("cannot open more files: {error}"))?;
     let thread = std::thread::Builder::new().spawn(|| ());
-    let _ = thread.map_err(|error| format!("it can start no more processes: {error}"))?.join();
+    let _ = thread.map_err(|error| format!("cannot start new processes: {error}"))?.join();
     for dir in ["work", "cas/tmp"].map(|it| data_dir.join(it)) {
         // Who has filled a disk is found out otherwise.
         let is_full =
             |it: &io::Error| matches!(it.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         if let Some(error) = check_writable(&dir).err().filter(|it| !is_full(it)) {
-            return Err(format!("it cannot write into `{}`: {error}", dir.display()));
+            return Err(format!("cannot write to `{}`: {error}", dir.display()));
         }
     }
     Ok(())

@@ -213,7 +213,7 @@ impl Held {
         if let Some(supervisor) = self.handle()
             && let Err(error) = supervisor.deadline(deadline_ms).await
         {
-            tracing::debug!(%error, "deadline does not reach the supervisor");
+            tracing::debug!(%error, "cannot send the lease deadline to the supervisor");
         }
     }
 
@@ -221,7 +221,7 @@ impl Held {
         if let Some(supervisor) = self.handle()
             && let Err(error) = supervisor.fence().await
         {
-            tracing::debug!(%error, "fence does not reach the supervisor");
+            tracing::debug!(%error, "cannot send the fence request to the supervisor");
         }
     }
 

@@ -82,7 +82,8 @@ impl Home {
             if let Err(pids) = marks.end().await {
                 let pids: Vec<String> = pids.iter().map(Pid::to_string).collect();
                 anyhow::bail!(
-                    "processes of an earlier start cannot be killed: {}; end them and start again",
+                    "cannot kill the processes left by an earlier agent process: {}; kill them and \
+                     restart the agent",
                     pids.join(", ")
                 );
             }
@@ -129,7 +130,7 @@ impl Home {
     /// Nothing runs here any more.
     pub(super) fn leave(&self) {
         if let Err(error) = fs::remove_file(self.work.join("RUNNING")) {
-            tracing::debug!(%error, "mark of a running agent cannot be removed");
+            tracing::debug!(%error, "cannot remove the agent's `RUNNING` marker file");
         }
     }
 }
@@ -137,18 +138,21 @@ impl Home {
 fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
     let made = DirBuilder::new().recursive(true).mode(mode).create(dir);
     made.and_then(|()| fs::set_permissions(dir, Permissions::from_mode(mode)))
-        .with_context(|| format!("cannot make the agent's folder `{}`", dir.display()))
+        .with_context(|| format!("cannot create the agent's directory `{}`", dir.display()))
 }
 
 /// Whether jobs that run as users of their own get to their workspaces. Otherwise each of
 /// their steps would end with a denied permission, and not say why.
 fn check_passable(work: &Path) -> anyhow::Result<()> {
-    let looked = || format!("cannot look at the folders above `{}`", work.display());
+    let looked = || {
+        format!("cannot check the permissions of the parent directories of `{}`", work.display())
+    };
     let closed = closed_to_others(work).with_context(looked)?;
     if let Some(first) = closed.first() {
         anyhow::bail!(
-            "jobs run as users of their own, and `{}` does not let them pass to `{}`: say \
-             `{}`, choose another --data-dir, or run jobs as the agent's own user (`stead agent --user self`)",
+            "jobs run as separate users, and the permissions of `{}` keep them from reaching `{}`; \
+             run `{}`, choose another `--data-dir`, or run jobs as the agent's user (`stead agent \
+             --user self`)",
             first.display(),
             work.display(),
             command_to_open(&closed)
@@ -171,7 +175,8 @@ fn lock(path: &Path) -> anyhow::Result<File> {
     let taken = try_lock(path, 0o600);
     taken.with_context(|| format!("cannot lock `{}`", path.display()))?.with_context(|| {
         format!(
-            "`{}` is locked: another agent uses this data directory; stop it, or choose another",
+            "`{}` is locked: another agent is using this data directory; stop that agent or choose \
+             another directory",
             path.display()
         )
     })
@@ -187,7 +192,7 @@ fn remove_work(work: &Path) -> anyhow::Result<()> {
         if name == "logs" || name == ENGINES || name.bytes().all(|byte| byte.is_ascii_digit()) {
             let path = entry.path();
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(%error, path = %path.display(), "what a job left cannot be removed");
+                tracing::warn!(%error, path = %path.display(), "cannot remove old job files");
             }
         }
     }

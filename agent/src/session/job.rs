@@ -54,12 +54,13 @@ impl Job {
         let names = Vec::from_iter(lacking.map(|name| name.to_uppercase())).join(", ");
         let names = head(&names, NAMES_BYTES_MAX);
         let whose = match self.spec.secrets.is_empty() {
-            true => " (`--secret NAME` gives one, on a farm also `stead secret set`)",
+            true => " (pass `--secret NAME`, or on a farm run `stead secret set`)",
             false => {
-                " (as the called workflow names them: see what its caller passes in `secrets`)"
+                " (these are the names in the called workflow; check what the calling job passes \
+                 in `secrets`)"
             }
         };
-        let message = format!("secrets of this job that were empty: {names}{whose}");
+        let message = format!("this job references secrets that were empty: {names}{whose}");
         let level = "notice".to_owned();
         (!names.is_empty()).then(|| Annotation { level, message, step, ..Annotation::default() })
     }
@@ -71,13 +72,13 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
         let digest: Digest = offer
             .spec_digest
             .parse()
-            .map_err(|error| (FailureClass::Config, format!("the job's digest: {error}")))?;
+            .map_err(|error| (FailureClass::Config, format!("invalid job spec digest: {error}")))?;
         blob(blobs, &digest).await?
     } else {
         offer.spec
     };
     let unreadable = |error: StoredSpecError| {
-        (FailureClass::Config, format!("the job's spec is unreadable: {error}"))
+        (FailureClass::Config, format!("cannot parse the job spec: {error}"))
     };
     let mut stored = StoredSpec::read(&bytes).map_err(unreadable)?;
     for (place, digest) in stored.parts().map_err(unreadable)? {
@@ -103,8 +104,10 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
 /// A blob of which the job's spec is made.
 async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
     let got = blobs.get(digest).await;
-    got.map_err(|error| (FailureClass::Cache, format!("the job's spec: {error}")))?
-        .ok_or_else(|| (FailureClass::Cache, format!("the job's spec {digest} is gone")))
+    got.map_err(|error| (FailureClass::Cache, format!("cannot fetch the job spec: {error}")))?
+        .ok_or_else(|| {
+            (FailureClass::Cache, format!("job spec {digest} not found in the blob store"))
+        })
 }
 
 /// Which run it is, which the spec does not say: equal jobs of two runs have the same one.

@@ -38,7 +38,7 @@ pub(super) async fn keep(
     place.workspace = None;
     let moved = blocking(move || move_away(&root, &way_in, &seen, variables)).await;
     if let Err(error) = moved.unwrap_or_else(|panicked| Err(io::Error::other(panicked))) {
-        tracing::warn!(%error, job, "the folders of a failed job could not be kept");
+        tracing::warn!(%error, job, "cannot keep the directories of the failed job");
     }
 }
 

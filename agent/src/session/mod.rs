@@ -169,7 +169,8 @@ pub async fn run_until(
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
         sight: Sight::default(),
-        refuses: refuse_sudo(&config).context("cannot refuse `sudo` to steps")?,
+        refuses: refuse_sudo(&config)
+            .context("cannot install the stub that blocks `sudo` in steps")?,
         has_bash: has_bash(),
         platform: Arc::new(Platform::new(memo_dir(&config.data_dir), at_start.clone())),
         inherited: at_start,
@@ -224,7 +225,10 @@ pub async fn run_until(
     let depart = async {
         let notice = async {
             let notice = agent.config.preemption.noticed().await;
-            tracing::warn!(notice, "the machine is about to go");
+            tracing::warn!(
+                notice,
+                "received a preemption notice; the machine is about to shut down"
+            );
             leave.cancel();
             std::future::pending::<()>().await;
         };
@@ -276,7 +280,10 @@ impl Agent {
             match ended.with {
                 Ok(()) => return Ok(()),
                 Err(status) if status.code() == Code::FailedPrecondition => {
-                    tracing::warn!(%status, "this incarnation is over: stopping everything");
+                    tracing::warn!(
+                        %status,
+                        "the agent's registration is no longer valid; stopping all jobs"
+                    );
                     self.stop_everything(attempts).await;
                     identity = None;
                 }
@@ -293,10 +300,10 @@ impl Agent {
                     warn_at = Instant::now() + SAID_AGAIN;
                     tracing::warn!(
                         why = status.message(),
-                        "no coordinator takes this agent: trying again"
+                        "cannot open a session with any coordinator; retrying"
                     );
                 }
-                Err(status) => tracing::info!(%status, "session broke, connecting again"),
+                Err(status) => tracing::info!(%status, "session lost; reconnecting"),
             }
             shutdown.run_until_cancelled(retry.wait()).await;
         }
@@ -323,7 +330,7 @@ impl Agent {
 
     fn refused(&self, status: &Status) -> anyhow::Error {
         let (name, why) = (&self.config.name, status.message());
-        let said = format!("the coordinator refuses agent `{name}`: {why}");
+        let said = format!("the coordinator rejected agent `{name}`: {why}");
         if status.code() == Code::PermissionDenied {
             KeptOut(said).into()
         } else {
@@ -333,8 +340,8 @@ impl Agent {
 
     fn displaced(&self) -> anyhow::Error {
         anyhow::anyhow!(
-            "another agent registered as `{}` and took this one's place: give one of them another \
-             name (`--name`); if there is no other one, start this one again",
+            "another agent registered as `{}` and replaced this one; give each agent a unique \
+             `--name`, or restart this agent if there is no other",
             self.config.name
         )
     }
@@ -383,7 +390,7 @@ impl Agent {
         }
         let wait = async { while attempts.join_next().await.is_some() {} };
         if tokio::time::timeout(Duration::from_millis(LEAVE_MS_MAX), wait).await.is_err() {
-            tracing::warn!("jobs do not end: their processes are killed");
+            tracing::warn!("jobs did not stop in time; killing their processes");
             for held in self.held.all() {
                 held.refuse().await;
             }
@@ -469,7 +476,7 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
             let (dir, bytes_max) = (config.data_dir.join("cas"), *bytes_max);
             // What the agent keeps can be had again, so nothing waits for the disk.
             let open = move || Store::open(&dir, StoreOptions { bytes_max, durable: false });
-            let local = blocking(open).await?.context("cannot open the agent's store")?;
+            let local = blocking(open).await?.context("cannot open the agent's blob store")?;
             let remote = RemoteBlobs::new(cluster.any(number_of(config)), String::new()).patient();
             Ok(Blobs::Tiered { local, remote })
         }

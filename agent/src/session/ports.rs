@@ -56,7 +56,7 @@ pub(super) async fn take_turn(
             // Its name may be of another project.
             logs.append(
                 FIRST_STAGES_FROM,
-                format!("another job on this machine uses port {port}\n").as_bytes(),
+                format!("another job on this machine is using port {port}\n").as_bytes(),
             );
             agent.begin_stage(held, format!("Wait for port {port}"), Status::Waiting)
         });
@@ -83,7 +83,8 @@ pub(super) async fn take_turn(
             (None, cancelled())
         }
         () = tokio::time::sleep(WAIT_MAX) => {
-            let message = "other jobs of this machine have had its ports for a day: give each its own, or more machines";
+            let message = "timed out after 24 hours waiting for ports that other jobs on this \
+                           machine are using; give each job its own ports, or add machines";
             (None, JobEnd::failed(FailureClass::Timeout, message.to_owned()))
         }
     };
@@ -153,8 +154,9 @@ pub(super) async fn warn_of_servers(spec: &JobSpec, supervisor: Option<u32>) -> 
     };
     let port = blocking(look).await.ok()??;
     let message = format!(
-        "its server had port {port} while other jobs ran on this machine. If one of them wants that port too, it may pass against \
-         this server: jobs take turns that name it in a step, as by `run: echo localhost:{port}`"
+        "this job's server listened on port {port} while other jobs ran on the same machine, so \
+         their tests could connect to it by mistake; to make jobs take turns, mention the port in \
+         a step, for example `run: echo localhost:{port}`"
     );
     Some(Annotation { level: "warning".to_owned(), message, ..Annotation::default() })
 }

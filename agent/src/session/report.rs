@@ -61,8 +61,8 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
         .call(&request, async |mut client, request| client.release_lease(request).await);
     match tokio::time::timeout(Duration::from_millis(RELEASE_WAIT_MS), release).await {
         Ok(Ok(_)) => (),
-        Ok(Err(status)) => tracing::debug!(%status, "lease is not taken back"),
-        Err(_) => tracing::warn!("coordinator is away: a lease is left to run out"),
+        Ok(Err(status)) => tracing::debug!(%status, "cannot release the lease"),
+        Err(_) => tracing::warn!("the coordinator is unreachable; the lease will expire"),
     }
     agent.held.remove(&held.lease);
 }
@@ -78,7 +78,10 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         let stored = tokio::select! {
             stored = store_result(blobs, end.result, logs) => stored,
             () = given_up => {
-                tracing::warn!(job = held.lease.job_id, "a cancelled job ends without its result");
+                tracing::warn!(
+                    job = held.lease.job_id,
+                    "timed out storing the result of a cancelled job; finishing without it"
+                );
                 Stored::GivenUp
             }
         };
@@ -126,7 +129,7 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         () = held.refused.cancelled() => {
             agent.held.remove(&held.lease);
             let late = tokio::time::timeout(Duration::from_millis(LATE_MS_MAX), work);
-            late.await.unwrap_or_else(|_| Err(Status::unavailable("the coordinator is away")))
+            late.await.unwrap_or_else(|_| Err(Status::unavailable("the coordinator is unreachable")))
         }
         () = out_of_time => return give_back(agent, held, FailureClass::Preempted).await,
     };
@@ -134,12 +137,19 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         Ok(Some(answer)) => agent.held.cancel(&answer.cancelling),
         Ok(None) => return give_back(agent, held, FailureClass::Cache).await,
         Err(status) if status.code() == Code::FailedPrecondition => {
-            tracing::info!(job = held.lease.job_id, "report is refused: the lease is not held");
+            tracing::info!(
+                job = held.lease.job_id,
+                "the job's result was rejected: the agent no longer holds the lease"
+            );
         }
         Err(status) if held.refused.is_cancelled() => {
-            tracing::info!(%status, job = held.lease.job_id, "a late result is not told");
+            tracing::info!(
+                %status,
+                job = held.lease.job_id,
+                "cannot report the job's result after losing the lease"
+            );
         }
-        Err(status) => tracing::error!(%status, "report of an attempt is not accepted"),
+        Err(status) => tracing::error!(%status, "cannot report the job's result"),
     }
     agent.held.remove(&held.lease);
 }
@@ -178,11 +188,14 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
                 return Stored::TooLate;
             }
             Err(error) if !error.is_transient() && Instant::now() >= until => {
-                tracing::error!(%error, "result cannot be stored, the job is given back");
+                tracing::error!(
+                    %error,
+                    "cannot store the job's result; returning the job to the coordinator"
+                );
                 return Stored::NotHere;
             }
             Err(error) => {
-                tracing::warn!(%error, "result cannot be stored, trying again");
+                tracing::warn!(%error, "cannot store the job's result; retrying");
                 backoff.wait().await;
             }
         }
@@ -242,7 +255,7 @@ async fn put_logs(
             Ok(digest) => {
                 digests.insert(stream, digest.to_string());
             }
-            Err(error) => tracing::warn!(%error, stream, "log is not kept in the CAS"),
+            Err(error) => tracing::warn!(%error, stream, "cannot store the log in the blob store"),
         }
     }
     digests

@@ -190,14 +190,14 @@ impl Agent {
             }
             if !self.home.is_there() {
                 return anyhow::anyhow!(
-                    "the data folder `{}` was removed or replaced while the agent ran: start the \
-                     agent again",
+                    "data directory `{}` was removed or replaced while the agent was running; \
+                     restart the agent",
                     dir.display()
                 );
             }
             if self.slots.are_all_lost() {
                 return anyhow::anyhow!(
-                    "none of its slots could be cleaned: start the agent again"
+                    "no usable slots are left because none could be cleaned up; restart the agent"
                 );
             }
             let Some(look) = self.look(true).await else { continue };
@@ -269,7 +269,7 @@ impl Agent {
                 Some(look)
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the disk does not say how full it is");
+                tracing::warn!(%error, "cannot read the free disk space");
                 None
             }
             Err(_) => None,
@@ -304,7 +304,10 @@ impl Agent {
             return;
         }
         if let Some((held, used)) = self.full_by(look).await {
-            held.end_for(format!("ended, for others need the disk: {}", of_a_full_disk(used)));
+            held.end_for(format!(
+                "stopped to free disk space for other jobs: {}",
+                of_a_full_disk(used)
+            ));
         }
     }
 
@@ -323,7 +326,7 @@ impl Agent {
         if let Ok(Some(fault)) = self.examine().await
             && end.class != Some(FailureClass::Timeout)
         {
-            let message = format!("{}; the agent is to blame: {fault}", end.message);
+            let message = format!("{}; the agent was unhealthy: {fault}", end.message);
             return JobEnd { class: Some(FailureClass::AgentLost), lost: true, message, ..end };
         }
         if let Some(look) = self.look(false).await.filter(Look::is_full) {
@@ -342,7 +345,8 @@ impl Agent {
                 JobEnd { message: format!("{}; {}", end.message, of_a_full_disk(used)), ..end }
             }
             Some(_) => {
-                let message = "the agent's disk was full, and not by this job: it is tried again";
+                let message = "the agent's disk was full of files that do not belong to this job; \
+                               the job will be retried";
                 let class = Some(FailureClass::AgentLost);
                 JobEnd { class, lost: true, message: message.to_owned(), ..end }
             }
@@ -361,8 +365,8 @@ impl Agent {
 
 fn tell(lack: Option<&String>) {
     match lack {
-        Some(lack) => tracing::error!("no more jobs are taken: {lack}"),
-        None => tracing::info!("jobs are taken again"),
+        Some(lack) => tracing::error!("not accepting jobs: {lack}"),
+        None => tracing::info!("accepting jobs again"),
     }
 }
 
@@ -376,13 +380,13 @@ fn keep(path: &Path, bytes: u64) {
     match made() {
         Ok(()) => (),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => (),
-        Err(error) => tracing::debug!(%error, "no room is kept for logs"),
+        Err(error) => tracing::debug!(%error, "cannot reserve disk space for logs"),
     }
 }
 
 fn of_a_full_disk(used: Usage) -> String {
     let (mib, files) = (used.bytes / MIB, used.files);
-    format!("the agent's disk was full, and this job had {mib} MiB in {files} files on it")
+    format!("the agent's disk was full, and this job was using {mib} MiB in {files} files")
 }
 
 #[cfg(test)]

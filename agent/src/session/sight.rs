@@ -115,7 +115,10 @@ async fn can(known: &OnceCell<bool>, agent: &Agent, placed: &Workspace, what: &s
         let tried = blocking(try_it).await;
         let why = tried.unwrap_or_else(|panicked| Err(panicked.to_string())).err();
         if let Some(why) = &why {
-            tracing::warn!(why, "jobs cannot have {what}: the kernel does not allow it");
+            tracing::warn!(
+                why,
+                "cannot give jobs {what}: the kernel does not allow the required mounts"
+            );
         }
         why.is_none()
     };

@@ -70,7 +70,7 @@ impl Slot {
         if let Some(supervisor) = self.supervisor.take()
             && let Err(error) = supervisor.stop().await
         {
-            tracing::warn!(%error, "supervisor cannot be waited for");
+            tracing::warn!(%error, "cannot wait for the supervisor to exit");
         }
     }
 }
@@ -183,7 +183,7 @@ impl Drop for Place<'_> {
             state.next += 1;
             return;
         }
-        tracing::error!("a slot is lost: start the agent again");
+        tracing::error!("a slot is no longer usable; restart the agent to recover it");
         state.open -= 1;
         if state.open == 0 {
             self.slots.permits.close();

@@ -69,7 +69,7 @@ pub(super) async fn session(
     };
     let with = tokio::select! {
         with = session.run(receiver, identity, progress, attempts, shutdown) => with,
-        () = cluster.left(&endpoint) => Err(Status::unavailable("another coordinator leads")),
+        () = cluster.left(&endpoint) => Err(Status::unavailable("the leader changed")),
     };
     agent.config.health.is_connected(false);
     if let Err(status) = &with {
@@ -110,7 +110,7 @@ impl Session<'_> {
         let stream = client.session(ReceiverStream::new(receiver));
         let mut inbox = tokio::select! {
             opened = tokio::time::timeout(OPEN_MAX, stream) => opened
-                .map_err(|_| Status::unavailable("the coordinator does not answer"))??
+                .map_err(|_| Status::unavailable("the coordinator is not responding"))??
                 .into_inner(),
             () = shutdown.cancelled() => return Ok(()),
         };
@@ -157,7 +157,7 @@ impl Session<'_> {
     fn say(&self, message: Say) -> Result<(), Status> {
         self.outbox
             .try_send(v1::AgentMessage { message: Some(message) })
-            .map_err(|_| Status::unavailable("the coordinator does not take messages"))
+            .map_err(|_| Status::unavailable("cannot send messages to the coordinator"))
     }
 
     /// The next sequence number; the lease counts from now.
@@ -174,7 +174,7 @@ impl Session<'_> {
         let is_alone = self.agent.agents.cluster().known().len() == 1;
         let silence_ms_max = SILENCE_MS_MAX + if is_alone { RENEW_PERIOD_MS } else { 0 };
         if oldest.is_some_and(|sent| boottime_ms() > sent + silence_ms_max) {
-            return Err(Status::unavailable("the coordinator does not answer renewals"));
+            return Err(Status::unavailable("the coordinator is not responding to lease renewals"));
         }
         let leases = self.agent.held.leases();
         if leases.is_empty() {
@@ -220,7 +220,10 @@ impl Session<'_> {
         let should: Vec<_> = welcome.leases.iter().map(key).collect();
         for held in self.agent.held.all() {
             if !should.contains(&key(&held.lease)) {
-                tracing::warn!(job = held.lease.job_id, "lease is not held any more");
+                tracing::warn!(
+                    job = held.lease.job_id,
+                    "the agent no longer holds the job's lease"
+                );
                 held.refuse().await;
             }
         }
@@ -239,10 +242,10 @@ impl Session<'_> {
 
     fn offer(&mut self, offer: v1::Offer, attempts: &mut JoinSet<()>) -> Result<(), Status> {
         let Some(lease) = offer.lease else {
-            return Err(Status::invalid_argument("an offer without a lease"));
+            return Err(Status::invalid_argument("the job offer has no lease"));
         };
         let reason = match self.agent.is_leaving() {
-            true => Some("the agent leaves".to_owned()),
+            true => Some("the agent is shutting down".to_owned()),
             false => self.agent.room.decline(),
         };
         // What is held already goes on.

@@ -100,7 +100,7 @@ impl Order {
             7 => Ok(Self::Show(serde_json::from_slice(payload)?)),
             8 => Ok(Self::Enter),
             9 => Ok(Self::Leave),
-            _ => Err(invalid("kind of order")),
+            _ => Err(invalid("request type")),
         }
     }
 }
@@ -145,7 +145,7 @@ impl Report {
             4 => Ok(Self::JobEnded(serde_json::from_slice(payload)?)),
             5 => Ok(Self::Frozen),
             6 => Ok(Self::Thawed),
-            _ => Err(invalid("kind of report")),
+            _ => Err(invalid("report type")),
         }
     }
 }
@@ -215,7 +215,7 @@ fn json<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("frame with a bad {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid {what} in a supervisor message"))
 }
 
 #[cfg(test)]

@@ -191,7 +191,7 @@ async fn tell(container: LeaseHandle, mut news: watch::Receiver<News>) {
         for order in orders.iter().flatten() {
             // If it is gone, whoever uses it says so.
             if let Err(error) = container.send(order).await {
-                return tracing::debug!(%error, "a container hears no more of its lease");
+                return tracing::debug!(%error, "cannot send a lease update to a container");
             }
         }
         heard = now;

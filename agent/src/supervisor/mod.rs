@@ -87,7 +87,7 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
 ///
 /// Why not, for people.
 pub(crate) fn can_show(program: &[String], view: &View) -> Result<(), String> {
-    let (name, arguments) = program.split_first().ok_or("no program to try it with")?;
+    let (name, arguments) = program.split_first().ok_or("no program to run the check with")?;
     let json = serde_json::to_string(view).map_err(|error| error.to_string())?;
     let tried = std::process::Command::new(name)
         .args(arguments)
@@ -380,7 +380,7 @@ impl Supervisor {
                     return Err(SupervisorError::NotStarted { program, reason });
                 }
                 Report::JobEnded(_) | Report::Frozen | Report::Thawed => {
-                    return Err(out_of_turn("the end of a job"));
+                    return Err(out_of_turn("a job-level report while a command was running"));
                 }
             }
         }

@@ -119,8 +119,8 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
             Err(error) => break error,
         };
         match report {
-            Report::Frozen => tracing::warn!("lease is over: processes are frozen"),
-            Report::Thawed => tracing::info!("lease goes on: processes are thawed"),
+            Report::Frozen => tracing::warn!("lease expired; froze the job's processes"),
+            Report::Thawed => tracing::info!("lease renewed; resumed the job's processes"),
             report => {
                 if let Report::Flush(line) = report {
                     desk.others_have_heard(line).await;

@@ -95,7 +95,10 @@ impl Settings {
 pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String>)> {
     for path in &options.groups {
         fs::write(path, "0").map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot join `{}`: {error}", path.display()))
+            io::Error::new(
+                error.kind(),
+                format!("cannot join cgroup `{}`: {error}", path.display()),
+            )
         })?;
     }
     if options.processes.is_some() {

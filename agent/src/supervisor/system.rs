@@ -54,10 +54,10 @@ pub(super) fn spawn(
     let (program, arguments) = command
         .argv
         .split_first()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no program is named"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"))?;
     if !command.cwd.is_dir() {
-        let why = if command.cwd.exists() { "is no folder" } else { "does not exist" };
-        let text = format!("its working directory `{}` {why}", command.cwd.display());
+        let why = if command.cwd.exists() { "is not a directory" } else { "does not exist" };
+        let text = format!("working directory `{}` {why}", command.cwd.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
     let ((out, out_writer), (err, err_writer)) = (io::pipe()?, io::pipe()?);
@@ -130,15 +130,15 @@ fn explained(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
     let first = begins.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let why = match (read, first.strip_prefix(b"#!")) {
         (Err(_), _) if program.is_relative() => {
-            format!("there is no such file in `{}`", cwd.display())
+            format!("file not found in `{}`", cwd.display())
         }
         (Err(_), _) => return error,
         // With what nobody sees, such as the end of a line from Windows.
         (Ok(_), Some(named)) => {
             let named = String::from_utf8_lossy(named.trim_ascii_start());
-            format!("its first line wants {named:?}, which is not there")
+            format!("interpreter {named:?} from the `#!` line not found")
         }
-        (Ok(_), None) => "the loader that it was built for is not there".to_owned(),
+        (Ok(_), None) => "the binary's dynamic loader was not found".to_owned(),
     };
     io::Error::new(error.kind(), why)
 }
@@ -154,9 +154,7 @@ fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
         .map(|folder| command.cwd.join(folder).join(program))
         .find(|file| file.metadata().is_ok_and(|meta| meta.is_file() && meta.mode() & 0o111 != 0))
         .or_else(|| beyond_path(program))
-        .ok_or_else(|| {
-            io::Error::new(io::ErrorKind::NotFound, "no folder of PATH holds such a program")
-        })
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "program not found on PATH"))
 }
 
 /// A child that has ended, and how.

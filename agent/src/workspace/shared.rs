@@ -218,7 +218,8 @@ impl Workspace {
     pub fn take_shared(&self, name: &str) -> io::Result<Vec<u8>> {
         let (path, _open) = self.reach(name)?;
         let no_file = || {
-            let why = format!("the step put something else than a file at `{name}`");
+            let why =
+                format!("the step replaced `{name}` with something other than a regular file");
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
         match if_there(fs::symlink_metadata(&path))? {
@@ -238,7 +239,7 @@ impl Workspace {
         if len > FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
-                format!("{len} bytes, at most {FILE_BYTES_MAX} are allowed"),
+                format!("the file is too large: {len} bytes, the limit is {FILE_BYTES_MAX}"),
             ));
         }
         let mut bytes = Vec::with_capacity(len as usize);

@@ -123,7 +123,9 @@ impl<'a> Contained<'a> {
                     said.iter().for_each(|said| asked.0.line(said));
                     Ok(End::default())
                 }
-                (command, _) => Err(format!("this agent does not understand the hook `{command}`")),
+                (command, _) => {
+                    Err(format!("this agent does not support the container hook `{command}`"))
+                }
             }
         };
         done.await.unwrap_or_else(|why| asked.0.error(&why))
@@ -147,7 +149,7 @@ impl<'a> Contained<'a> {
         (told, gone): Asked<'_>,
     ) -> Result<End, String> {
         if self.variables.is_some() {
-            return Err("the job has its containers already".to_owned());
+            return Err("the job's containers have already been created".to_owned());
         }
         self.variables = Some(args.container.as_ref().map(|it| it.variables()).unwrap_or_default());
         // An expression may stand for several, or leave one out. Most are called as their image is.
@@ -162,7 +164,7 @@ impl<'a> Contained<'a> {
         };
         let names: Vec<String> = args.services.iter().enumerate().map(name).collect();
         let wanted = WantedByJob {
-            name: "of GitHub".to_owned(),
+            name: "GitHub runner".to_owned(),
             steps: args.container.map(|container| container.wanted()),
             services: names.iter().cloned().zip(args.services.iter().map(Args::wanted)).collect(),
             ..WantedByJob::default()
@@ -253,7 +255,7 @@ impl Step<'_> {
         let exit =
             self.supervisor.run(command, &mut built, gone).await.map_err(|it| it.to_string())?;
         let id = String::from_utf8_lossy(&built.0).lines().last().map(str::to_owned);
-        let id = id.filter(|_| exit.succeeded()).ok_or("the action's image cannot be built")?;
+        let id = id.filter(|_| exit.succeeded()).ok_or("cannot build the action's image")?;
         self.containers.made_image(&id);
         Ok(id)
     }

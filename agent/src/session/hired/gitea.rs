@@ -49,14 +49,14 @@ pub(super) async fn run(
     let follow = async {
         let task = known(&task).await;
         if let Err(status) = hired.begin(v1::BeginJobRequest::default()).await {
-            return not_had("leave to begin", &status);
+            return not_had("permission to start the job", &status);
         }
         while !runner.update_log((task, 0), &[], false).await.is_err_and(|error| error.is_gone()) {
             tokio::time::sleep(ASK).await;
         }
         // Where it has ended the job itself, it is gone by then.
         tokio::time::sleep(ASK).await;
-        cancelled(format!("{forge} has ended the job"))
+        cancelled(format!("{forge} ended the job"))
     };
     let (lease, never) = (place.supervisor.lease(), CancellationToken::new());
     let (exit, why) = {
@@ -79,10 +79,11 @@ pub(super) async fn run(
     let task = *task.borrow();
     let end = why.unwrap_or_else(|| hired.ended(exit, task.is_some(), &said.last));
     if let Some(task) = task.filter(|_| end.conclusion != Conclusion::Success) {
-        let why = if hired.held.is_leaving() { "its machine is taken away" } else { &end.message };
+        let why =
+            if hired.held.is_leaving() { "the machine is shutting down" } else { &end.message };
         let told = async {
             let (index, time) = (runner.update_log((task, 0), &[], false).await?, Some(now_ms()));
-            let row = LogRow { time, content: format!("The farm has ended the runner: {why}") };
+            let row = LogRow { time, content: format!("Steading stopped the runner: {why}") };
             runner.update_log((task, index), &[row], true).await?;
             let state = TaskState {
                 id: task,

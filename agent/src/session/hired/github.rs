@@ -130,7 +130,7 @@ pub(super) async fn run(
                 true => JobEnd::empty(),
                 false => JobEnd::failed(
                     FailureClass::User,
-                    format!("the runner did not end after its job: {result}"),
+                    format!("the runner did not exit after its job finished with result {result}"),
                 ),
             }
         };
@@ -184,15 +184,15 @@ pub(super) async fn run(
         (_, Ok(exit), Some("Succeeded" | "SucceededWithIssues")) if !exit.fenced => JobEnd::empty(),
         (Some(end), ..) => end,
         (None, Ok(Exit { code: Some(TOO_OLD), .. }), _) => {
-            let why =
-                "GitHub refuses this runner as too old: give a new one by `stead bridge runner`";
+            let why = "GitHub rejected this runner version as too old; provide a newer one with \
+                       `stead bridge runner`";
             JobEnd::failed(FailureClass::Config, why.to_owned())
         }
         (None, Ok(exit), Some("Canceled")) if exit.succeeded() => {
-            cancelled("cancelled at GitHub".into())
+            cancelled("cancelled on GitHub".into())
         }
         (None, Ok(exit), Some(_)) if exit.succeeded() => {
-            JobEnd::failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
+            JobEnd::failed(FailureClass::User, "the job failed; see its log on GitHub".to_owned())
         }
         (None, exit, _) => hired.ended(exit, has_job.into_inner(), &last),
     }
@@ -219,7 +219,7 @@ impl Hooks<'_> {
                         }
                         Some(Err(refusal)) => refusal,
                         None => {
-                            (FailureClass::User, "the job ended before it was let in".to_owned())
+                            (FailureClass::User, "the job ended before it was admitted".to_owned())
                         }
                     };
                     let end = told.error(&refusal.1);
@@ -256,7 +256,10 @@ impl Hooks<'_> {
         };
         let notice = self.hired.begin(request).await.map_err(|status| {
             let why = match crate::connect::is_transient(&status) {
-                true => format!("nobody says whose job this is: {}", status.message()),
+                true => format!(
+                    "cannot verify which workflow run this job belongs to: {}",
+                    status.message()
+                ),
                 false => status.message().to_owned(),
             };
             (FailureClass::User, why)
@@ -267,7 +270,10 @@ impl Hooks<'_> {
             .admit(held.lease, self.job.blobs.clone(), CacheMode::Write, |_| None)
             .await;
         let why = |error| {
-            (FailureClass::AgentLost, format!("the service for actions cannot listen: {error}"))
+            (
+                FailureClass::AgentLost,
+                format!("cannot start the cache and artifact service for actions: {error}"),
+            )
         };
         let _ = self.admission.set(admitted.map_err(why)?);
         Ok(notice)

@@ -104,12 +104,19 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
 /// links: neither the files nor their folders are that user's.
 async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks = |why: String| {
-        Box::new(JobEnd::failed(FailureClass::Cache, format!("the runner's files: {why}")))
+        Box::new(JobEnd::failed(
+            FailureClass::Cache,
+            format!("cannot install the runner's files: {why}"),
+        ))
     };
     let root: Digest = job.spec.source.parse().map_err(|error| lacks(format!("{error}")))?;
     let tree =
         job.blobs.fetch_tree(&root).await.map_err(|it| lacks(steading_base::in_one_line(&it)))?;
-    let store = job.blobs.local().cloned().ok_or_else(|| lacks("no local store".to_owned()))?;
+    let store = job
+        .blobs
+        .local()
+        .cloned()
+        .ok_or_else(|| lacks("the agent has no local blob store".to_owned()))?;
     let workspace = workspace.clone();
     let put = blocking(move || {
         let how =
@@ -129,7 +136,7 @@ impl Hired<'_> {
         let enlisted = agents.call_for(AWAY_MAX, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).enlist(request).await
         });
-        enlisted.await.map_err(|status| Box::new(not_had("a registration", &status)))
+        enlisted.await.map_err(|status| Box::new(not_had("a runner registration", &status)))
     }
 
     /// From here on the forge's job counts as begun. Answers a line for its log.
@@ -147,7 +154,7 @@ impl Hired<'_> {
             held.go_on_alone().await;
         }
         let (name, pool) = (&self.agent.config.name, &self.agent.config.pool);
-        Ok(format!("Agent `{name}` of pool `{pool}`, {notice}"))
+        Ok(format!("Agent `{name}` in pool `{pool}`, {notice}"))
     }
 
     /// Resolves once the runner has waited for long enough, and has no registration any more; or got a job, and
@@ -162,10 +169,10 @@ impl Hired<'_> {
                 tokio::time::sleep(Duration::from_millis(job.spec.timeout_ms)).await;
                 return JobEnd::failed(
                     FailureClass::User,
-                    "the runner has outlived its job".to_owned(),
+                    "the runner was still running after the job's timeout".to_owned(),
                 );
             } else if has_job {
-                let why = "the runner took a job, and began nothing";
+                let why = "the runner accepted a job but did not start it";
                 return JobEnd::failed(FailureClass::User, why.to_owned());
             }
             self.held.dismissed.store(true, Ordering::Relaxed);
@@ -235,15 +242,19 @@ fn not_had(what: &str, status: &Status) -> JobEnd {
     // Its lease is over, or another agent may be luckier.
     let lost = is_transient(status) || status.code() == Code::FailedPrecondition;
     let class = if lost { FailureClass::AgentLost } else { FailureClass::Config };
-    JobEnd { lost, ..JobEnd::failed(class, format!("{what} cannot be had: {}", status.message())) }
+    JobEnd { lost, ..JobEnd::failed(class, format!("cannot get {what}: {}", status.message())) }
 }
 
 fn not_prepared(error: &io::Error) -> JobEnd {
-    JobEnd::failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
+    JobEnd::failed(FailureClass::Config, format!("cannot prepare the runner's directory: {error}"))
 }
 
 fn without_a_job() -> JobEnd {
-    JobEnd { conclusion: Conclusion::Skipped, message: "no job came".to_owned(), ..JobEnd::empty() }
+    JobEnd {
+        conclusion: Conclusion::Skipped,
+        message: "the runner was not assigned a job".to_owned(),
+        ..JobEnd::empty()
+    }
 }
 
 fn cancelled(message: String) -> JobEnd {
@@ -255,14 +266,14 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
     let class = if has_job { FailureClass::User } else { FailureClass::Config };
     match exit {
         Ok(exit) if exit.succeeded() && has_job => JobEnd::empty(),
-        Ok(exit) if exit.fenced => JobEnd::lost("its lease was over".to_owned()),
+        Ok(exit) if exit.fenced => JobEnd::lost("the job's lease expired".to_owned()),
         Ok(Exit { out_of_memory_mib: Some(_), .. }) => {
-            JobEnd::failed(FailureClass::Oom, "the runner had too little memory".to_owned())
+            JobEnd::failed(FailureClass::Oom, "the runner ran out of memory".to_owned())
         }
         Ok(exit) => {
             let how =
                 exit.code.map_or_else(|| "a signal".to_owned(), |code| format!("code {code}"));
-            JobEnd::failed(class, format!("the runner ended with {how}: {last}"))
+            JobEnd::failed(class, format!("the runner exited with {how}: {last}"))
         }
         Err(error @ SupervisorError::NotStarted { .. }) => JobEnd::failed(class, error.to_string()),
         Err(error) => JobEnd::lost(error.to_string()),

@@ -111,7 +111,7 @@ impl Rows {
         while from < len && waiting < WAITING_BYTES_MAX {
             let mut bytes = vec![0; ROW_BYTES_MAX.min((len - from) as usize)];
             if !matches!(&file, Some(Ok(file)) if file.read_exact_at(&mut bytes, from).is_ok()) {
-                self.say("[steading] a part of the log cannot be read");
+                self.say("[steading] cannot read part of the log");
                 from = len;
                 break;
             }

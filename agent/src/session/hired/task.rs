@@ -27,7 +27,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 const KEPT_MAX: Duration = Duration::from_secs(3 * 3_600);
 const LEAVING_MAX: Duration = Duration::from_secs(1);
 
-const GONE: &str = "the forge has ended its job";
+const GONE: &str = "the forge ended the job";
 
 /// Tells a forge of one attempt.
 pub(in crate::session) struct Reporter<'a> {
@@ -59,11 +59,12 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
         }
     };
     let notice = hired.begin(v1::BeginJobRequest::default()).await;
-    let notice = notice.map_err(|status| Box::new(not_had("leave to begin", &status)))?;
+    let notice =
+        notice.map_err(|status| Box::new(not_had("permission to start the job", &status)))?;
     job.secrets.insert(FORGE_TOKEN.to_owned(), runtime_token);
     let mut rows = Rows::new(hired.logs.clone(), index, job.spec.steps.len());
     if !earlier.is_empty() {
-        rows.say(&format!("The job begins again from its first step: {earlier}"));
+        rows.say(&format!("Restarting the job from its first step: {earlier}"));
     }
     rows.say(&notice);
     let outputs = job.spec.outputs.iter().map(|(name, _)| (name.clone(), String::new())).collect();
@@ -93,7 +94,7 @@ impl<'a> Reporter<'a> {
                         return true;
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the forge does not hear of a job for now")
+                        tracing::debug!(%error, "cannot report job progress to the forge")
                     }
                     Ok(true) => (),
                 }
@@ -127,7 +128,7 @@ impl<'a> Reporter<'a> {
         tokio::select! {
             () = self.finish(&end) => (),
             () = patience => {
-                tracing::warn!("the forge has not heard how a job ended");
+                tracing::warn!("timed out reporting the job's result to the forge");
                 end.is_settled = false;
             }
         }
@@ -156,15 +157,17 @@ impl<'a> Reporter<'a> {
         let is_cancelled =
             end.class == Some(FailureClass::Cancelled) && held.signals.cancel.is_cancelled();
         let why = if held.has_cut_off(end) {
-            "its machine is taken away"
+            "the machine is shutting down"
         } else {
             held.ended_for().unwrap_or(&end.message)
         };
         let (result, last) = match () {
             () if is_done => (Some(Conclusion::Success), "Job succeeded".to_owned()),
-            () if is_cancelled => (Some(Conclusion::Cancelled), "Cancelled in the farm".to_owned()),
+            () if is_cancelled => {
+                (Some(Conclusion::Cancelled), "Job cancelled in Steading".to_owned())
+            }
             // The next attempt goes on, or the leader ends it.
-            () if is_lost && spec.spot => (None, format!("Broken off: {why}")),
+            () if is_lost && spec.spot => (None, format!("Job interrupted: {why}")),
             () => (Some(Conclusion::Failure), format!("Job failed: {why}")),
         };
         let (mut last, mut is_closed) = (Some(last), false);
@@ -193,7 +196,7 @@ impl<'a> Reporter<'a> {
                     tokio::time::sleep(PERIOD).await
                 }
                 Err(error) if !error.is_gone() => {
-                    return tracing::warn!(%error, "the forge refuses a job's result");
+                    return tracing::warn!(%error, "the forge rejected the job's result");
                 }
                 Ok(()) | Err(_) => return,
             }
@@ -209,7 +212,8 @@ impl<'a> Reporter<'a> {
                 Err(error) if error.takes_no_rows() => all,
                 // It would refuse them again.
                 Err(error) if matches!(error.status(), Some(400 | 403 | 413)) => {
-                    let note = format!("[steading] {} lines are lost: {error}", waiting.len());
+                    let note =
+                        format!("[steading] {} log lines were dropped: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
                     if noted.as_ref().is_err_and(|it| it.is_passing() || it.status() == Some(403)) {

@@ -114,17 +114,29 @@ impl Git<'_> {
                 stopped(FailureClass::User, "the commit has too many files")
             }
             Ok(exit) if exit.succeeded() => Ok(said.answer),
-            Ok(exit) if exit.fenced => stopped(FailureClass::AgentLost, "the lease was over"),
-            Ok(exit) if exit.timed_out => stopped(FailureClass::User, "the import takes too long"),
+            Ok(exit) if exit.fenced => stopped(FailureClass::AgentLost, "the job's lease expired"),
+            Ok(exit) if exit.timed_out => {
+                stopped(FailureClass::User, "timed out fetching the commit")
+            }
             Ok(_) => {
                 self.logs.append(0, &said.complaint);
                 let complaint = String::from_utf8_lossy(&said.complaint);
                 let class =
                     if is_settled(&complaint) { FailureClass::User } else { FailureClass::Config };
-                stopped(class, head(complaint.trim().lines().last().unwrap_or("it failed"), 300))
+                stopped(
+                    class,
+                    head(
+                        complaint
+                            .trim()
+                            .lines()
+                            .last()
+                            .unwrap_or("failed without an error message"),
+                        300,
+                    ),
+                )
             }
             Err(SupervisorError::NotStarted { reason, .. }) => {
-                stopped(FailureClass::Config, &format!("{reason}: install git on this agent"))
+                stopped(FailureClass::Config, &format!("{reason}; install Git on this agent"))
             }
             Err(error) => stopped(FailureClass::AgentLost, &error.to_string()),
         }

@@ -242,7 +242,8 @@ impl Import<'_> {
     /// As artifacts, which keeps them until the runs of the event name them.
     async fn store(&self, imported: &mut Imported, depths: Vec<Depth>) -> Result<(), Stopped> {
         let (blobs, folder) = (self.job.blobs.keeping(), self.workspace.dir());
-        let store = blobs.local().cloned().ok_or_else(|| passing("no local store"))?;
+        let store =
+            blobs.local().cloned().ok_or_else(|| passing("the agent has no local blob store"))?;
         let history = History {
             submodules: false,
             remote: None,
@@ -260,7 +261,7 @@ impl Import<'_> {
             .map_err(passing)?
             .map_err(|error| passing(format!("{error:#}")))?;
         if let Some(why) = source.without {
-            return Err(passing(format!("its history cannot be taken: {why}")));
+            return Err(passing(format!("cannot capture the commit's Git history: {why}")));
         }
         for (name, root) in [("source", Some(source.root)), ("git", source.repository)] {
             let Some(root) = root else { continue };
@@ -314,7 +315,8 @@ fn check_size(listed: &[u8]) -> Result<(), Stopped> {
         false => Err(Stopped(
             FailureClass::User,
             format!(
-                "the commit has {} MiB in {files} files, and may have 2 GiB in {ENTRIES_MAX}",
+                "the commit is too large: {} MiB in {files} files; the limits are 2 GiB and \
+                 {ENTRIES_MAX} files",
                 bytes >> 20
             ),
         )),

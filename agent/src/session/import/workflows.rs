@@ -38,7 +38,7 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
     let mut all = Workflows { paths: paths.unwrap_or_default(), ..Workflows::default() };
     if all.paths.len() > WORKFLOWS_MAX {
         return Err(format!(
-            "the commit has {} workflows, at most {WORKFLOWS_MAX} can run",
+            "the commit has {} workflows; the limit is {WORKFLOWS_MAX}",
             all.paths.len()
         ));
     }
@@ -56,7 +56,8 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
         match bytes <= TEXTS_BYTES_MAX && all.texts.len() <= TEXTS_MAX {
             true => Ok(text.and_then(Result::ok)),
             false => Err(format!(
-                "the workflows and what they call are more than {TEXTS_MAX} files or 8 MiB"
+                "the workflows and the files that they reference exceed the limit of {TEXTS_MAX} \
+                 files or 8 MiB"
             )),
         }
     };
@@ -93,12 +94,12 @@ fn text(root: &Dir, name: &str) -> Option<Result<String, String>> {
     let file = root.linked_file(&path);
     match file.and_then(|file| file.take(PIPELINE_BYTES_MAX as u64 + 1).read_to_string(&mut text)) {
         Ok(0..=PIPELINE_BYTES_MAX) => Some(Ok(text)),
-        Ok(_) => Some(Err(format!("{name} has more than {PIPELINE_BYTES_MAX} bytes"))),
+        Ok(_) => Some(Err(format!("{name} exceeds the limit of {PIPELINE_BYTES_MAX} bytes"))),
         Err(error)
             if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
         {
             None
         }
-        Err(error) => Some(Err(format!("{name} cannot be read: {error}"))),
+        Err(error) => Some(Err(format!("cannot read {name}: {error}"))),
     }
 }
