@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use crate::verbs::examples;
+
 mod agent;
 mod coordinator;
 mod fleet;
@@ -21,58 +23,70 @@ pub use storage::{Backup, Recover, Restore};
 /// How logs are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people
+    /// Human-readable lines
     #[default]
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
 // What is submitted, and as what.
 #[derive(Args, Clone, Debug)]
 pub struct Submission {
-    /// The pipeline's file or its name alone, or a folder that holds one; by default it is looked for
-    /// here, in the first of .steading/pipelines, .forgejo/workflows, .gitea/workflows and
-    /// .github/workflows that has any
+    /// Workflow to run: a file, a name such as `ci`, or a directory that contains workflows
+    ///
+    /// By default, the workflow comes from the first of .steading/pipelines, .forgejo/workflows,
+    /// .gitea/workflows and .github/workflows that contains one. If that directory has several
+    /// workflows, main.yml is used, or else ci.yml.
     #[arg(value_name = "FILE|DIR")]
     pub pipeline: Option<PathBuf>,
-    /// The tree that jobs check out; by default the folder that holds .steading or
-    /// .github, else the repository or the folder that holds the file
+    /// Directory that jobs check out [default: the workflow's repository]
+    ///
+    /// The default is the directory that contains the workflow's .steading, .forgejo, .gitea or
+    /// .github directory. For a workflow file elsewhere, it is the Git repository that contains the
+    /// file, or else the file's directory.
     #[arg(long, value_name = "DIR")]
     pub source: Option<PathBuf>,
-    /// Run only this job, and those that it needs; may be given several times
+    /// Run only this job and the jobs that it needs (repeatable)
     #[arg(short, long = "job", value_name = "ID")]
     pub jobs: Vec<String>,
-    /// Run only the legs whose matrix has this value, in jobs that have this key; `a.b` is `b` of
-    /// the object `a`
+    /// Run only the matrix jobs that have this value (repeatable)
+    ///
+    /// Jobs whose matrix does not have KEY are not filtered. Use `a.b` for the field `b` of the
+    /// object `a`.
     #[arg(long, value_name = "KEY=VALUE")]
     pub matrix: Vec<String>,
-    /// A secret for the jobs; with the name alone its value is taken from the environment
+    /// Set a secret; without =VALUE, read it from the environment variable KEY (repeatable)
     #[arg(long = "secret", value_name = "KEY[=VALUE]")]
     pub secrets: Vec<String>,
-    /// A variable added to the workflow's `env`, and stronger than it
+    /// Set an environment variable, overriding the workflow's top-level `env` (repeatable)
     #[arg(long = "env", value_name = "KEY=VALUE")]
     pub env: Vec<String>,
-    /// An entry of the `vars` context
+    /// Set a variable in the `vars` context (repeatable)
     #[arg(long = "var", value_name = "KEY=VALUE")]
     pub vars: Vec<String>,
-    /// An input of `workflow_dispatch`, which is then the default event
+    /// Set a workflow input, and make `workflow_dispatch` the default event (repeatable)
     #[arg(long = "input", value_name = "KEY=VALUE")]
     pub inputs: Vec<String>,
-    /// The ref that the run says it is of: refs/heads/main, or the short name of a branch. The files
-    /// are those of the source, whatever it has checked out
+    /// Branch name or full ref for `github.ref`, such as main or refs/tags/v1
+    ///
+    /// This option does not check out the ref. Jobs always get the files that are in the source
+    /// directory.
     #[arg(long = "ref", value_name = "REF")]
     pub git_ref: Option<String>,
-    /// The commit that the run says it is of, likewise
+    /// Commit for `github.sha` [default: HEAD]
+    ///
+    /// This option does not check out the commit. Jobs always get the files that are in the source
+    /// directory.
     #[arg(long, value_name = "SHA")]
     pub sha: Option<String>,
-    /// The project that the run belongs to
+    /// Project that the run belongs to
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     pub project: String,
-    /// Stream the whole log of every job
+    /// Stream the full log of every job
     #[arg(long, short)]
     pub verbose: bool,
-    /// Print the summary as one JSON object on stdout, and all else on stderr
+    /// Print the run's result as JSON on stdout, and all other output on stderr
     #[arg(long)]
     pub json: bool,
 }
@@ -88,22 +102,30 @@ impl Submission {
 pub struct Run {
     #[command(flatten)]
     pub submission: Submission,
-    /// The event that the run plays [default: push, or else one of its `on:`]; it chooses among pipelines, and with
-    /// this or `--changed` one runs only if its `on:` says so
+    /// Event to simulate [default: push, or else an event from the workflow's `on:`]
+    ///
+    /// If you do not name a workflow, the event also selects one. With --event or --changed, the
+    /// workflow runs only if its `on:` filters match.
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
-    /// A path that changed, or several on a line each, for the filters of `on:`
+    /// Treat this path as changed when evaluating `paths` filters (repeatable)
+    ///
+    /// The value may contain several paths, one per line, such as the output of `git diff
+    /// --name-only`. A directory stands for all the files in it.
     #[arg(long, value_name = "PATH")]
     pub changed: Vec<String>,
-    /// A file with the event's payload, a JSON object
+    /// JSON file with the event payload (`github.event`)
     #[arg(long, value_name = "FILE")]
     pub event_payload: Option<PathBuf>,
-    /// Where the state is kept [default: .steading/state in the source]
+    /// State directory for logs, artifacts and the cache [default: .steading/state in the source
+    /// directory]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     #[command(flatten)]
     pub host: Host,
-    /// Where the run's artifacts are put, each in a folder of its name, also after a failure
+    /// Copy the run's artifacts into this directory, even if the run fails
+    ///
+    /// Each artifact goes into a subdirectory with the artifact's name.
     #[arg(long, value_name = "DIR")]
     pub artifacts: Option<PathBuf>,
     #[command(flatten)]
@@ -116,23 +138,33 @@ pub struct Submit {
     pub submission: Submission,
     #[command(flatten)]
     pub farm: Farm,
-    /// The event that the run belongs to [default: push, unless only people or workflows start it]
+    /// Event name for `github.event_name` [default: push]
+    ///
+    /// A workflow whose only triggers are `workflow_dispatch` or `workflow_call` defaults to that
+    /// event instead. The workflow runs even if its `on:` filters do not match.
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
-    /// A file with the event's payload, a JSON object
+    /// JSON file with the event payload (`github.event`)
     #[arg(long, value_name = "FILE")]
     pub event_payload: Option<PathBuf>,
-    /// Believe the run less than its event and your grant would have it
-    #[arg(long, value_name = "HOW")]
+    /// Limit the run to this trust level
+    ///
+    /// This option can lower the trust level that the event and your permissions give the run, but
+    /// cannot raise it.
+    #[arg(long, value_name = "LEVEL")]
     pub trust: Option<Trust>,
-    /// Stream logs and annotations until the run ends, and exit as it did
+    /// Stream logs until the run ends, and exit with the run's result
     #[arg(long)]
     pub wait: bool,
-    /// Where the run's artifacts are put, each in a folder of its name, also after a failure
+    /// Download the run's artifacts into this directory, even if the run fails
+    ///
+    /// Each artifact goes into a subdirectory with the artifact's name.
     #[arg(long, value_name = "DIR", requires = "wait")]
     pub artifacts: Option<PathBuf>,
-    /// Where what was sent of this source is remembered, so that the next commit sends only what is new:
-    /// in .steading/state of this folder [default: the source]
+    /// Directory for the upload cache [default: the source directory]
+    ///
+    /// The cache is stored in DIR/.steading/state and speeds up later submissions of the same
+    /// repository. Use this option if each build starts from a fresh checkout.
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
 }
@@ -140,9 +172,9 @@ pub struct Submit {
 /// How far a run is believed at most.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Trust {
-    /// As anybody's who may run, though you may vouch
+    /// A regular run, even if you have the `vouch` permission
     Own,
-    /// As a stranger's: no secret of the project, agents and a cache of its own
+    /// An untrusted run, as for a fork: no project secrets, separate agents and cache
     Foreign,
 }
 
@@ -151,8 +183,10 @@ pub enum Trust {
 pub struct Coordinated {
     #[command(flatten)]
     pub farm: Farm,
-    /// The state of `stead run`, where no farm is named [default for what asks of runs:
-    /// .steading/state, here or in a folder above]
+    /// Use this `stead run` state directory instead of a farm
+    ///
+    /// If no farm is specified, commands that inspect runs look for .steading/state in the current
+    /// directory and its parents.
     #[arg(long, value_name = "DIR", global = true, display_order = 100)]
     pub data_dir: Option<PathBuf>,
 }
@@ -160,7 +194,7 @@ pub struct Coordinated {
 // Whose secrets, variables or events, and how they are told.
 #[derive(Args, Debug)]
 pub struct Of {
-    /// Of which project
+    /// Project name
     #[arg(
         long,
         value_name = "NAME",
@@ -172,7 +206,7 @@ pub struct Of {
     pub project: String,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
@@ -181,12 +215,13 @@ pub struct Of {
 // Which farm is spoken to. What is said here is stronger than the environment.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Farm {
-    /// https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT; of several coordinators any,
-    /// or all, separated by commas [env: STEADING_COORDINATOR]
+    /// Coordinator addresses, separated by commas [env: STEADING_COORDINATOR]
+    ///
+    /// An address is https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT. The address of any one
+    /// coordinator of the cluster is enough.
     #[arg(long, value_name = "ENDPOINT,...", global = true, display_order = 100)]
     pub coordinator: Option<String>,
-    /// A file that says where the coordinators are, and which certificate to show to them
-    /// [env: STEADING_CONTEXT]
+    /// Context file with the farm's addresses and your certificate [env: STEADING_CONTEXT]
     #[arg(long, value_name = "FILE", global = true, display_order = 100)]
     pub context: Option<PathBuf>,
 }
@@ -200,86 +235,92 @@ impl Farm {
 
 #[derive(Args, Debug)]
 pub struct Lint {
-    /// Pipelines, `action.yml` files, and folders that have some; by default all that are found here
+    /// Workflow files, action.yml files or directories to check [default: all workflows and actions
+    /// of this repository]
     #[arg(value_name = "FILE|DIR")]
     pub files: Vec<PathBuf>,
-    /// How it is told: for people, for programs, or for what shows results of scanners
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub format: LintFormat,
-    /// The same as `--format json`
+    /// Shorthand for `--format json`
     #[arg(long, conflicts_with = "format")]
     pub json: bool,
 }
 
 #[derive(clap::ValueEnum, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LintFormat {
+    /// Human-readable diagnostics
     #[default]
     Text,
+    /// A JSON array of diagnostics
     Json,
+    /// SARIF 2.1.0, for code scanning tools
     Sarif,
 }
 
 #[derive(Args, Debug)]
 pub struct Expr {
-    /// A JSON object: the name of each context, and its value
+    /// JSON file that maps context names, such as `github`, to their values
     #[arg(long, value_name = "FILE")]
     pub contexts: Option<PathBuf>,
-    /// Without the surrounding ${{ }}
+    /// Expression to evaluate, without the surrounding `${{ }}`
     #[arg(value_name = "EXPRESSION", allow_hyphen_values = true)]
     pub expression: String,
 }
 
 #[derive(Args, Debug)]
 pub struct Watch {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// Stream the whole log of every job
+    /// Stream the full log of every job
     #[arg(long, short)]
     pub verbose: bool,
-    /// Print the summary as one JSON object on stdout, and all else on stderr
+    /// Print the run's result as JSON on stdout, and all other output on stderr
     #[arg(long)]
     pub json: bool,
-    /// Open it on the farm's page instead
+    /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Logs {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
-    /// The job's name, its key in the pipeline, or job-9; by default all jobs
+    /// Job name, job key in the workflow, or ID such as job-9 [default: all jobs]
     pub job: Option<String>,
-    /// Only this step, counted from 1
+    /// Print only this step's log; the first step is 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_535))]
     pub step: Option<u32>,
-    /// Only this attempt; each job counts its own [default: the last]
+    /// Print this attempt of each job [default: the latest attempt]
     #[arg(long, value_name = "N")]
     pub attempt: Option<u32>,
-    /// Go on until the jobs have ended; for one that calls a workflow, until the run has
+    /// Keep printing output until the jobs finish
+    ///
+    /// For a job that calls a reusable workflow, the command continues until the run ends.
     #[arg(long, short)]
     pub follow: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// Open it on the farm's page instead
+    /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["data_dir", "step", "attempt"])]
     pub web: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Summary {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
-    /// The job's name, its key in the pipeline, or job-9; by default all jobs
+    /// Job name, job key in the workflow, or ID such as job-9 [default: all jobs]
     pub job: Option<String>,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// Open it on the farm's page instead
+    /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
@@ -288,32 +329,37 @@ pub struct Summary {
 pub struct Runs {
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// How many at most
+    /// Maximum number of runs to list, up to 1000
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub limit: u32,
-    /// Only those of this project [default: on a farm STEADING_PROJECT, else all that you may read]
+    /// List only this project's runs
+    ///
+    /// On a farm, the default is $STEADING_PROJECT if it is set. Otherwise the command lists the
+    /// runs of all projects that you can read.
     #[arg(long, value_name = "NAME")]
     pub project: Option<String>,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
-    /// Open it on the farm's page instead
+    /// Open the list in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Cancel {
-    /// run-7, or 7
+    /// Run ID, such as run-7 or 7
     pub run: String,
-    /// Why, for those who read it later
-    #[arg(long, default_value = "")]
+    /// Reason to record with the run
+    #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
-    /// End jobs and steps with `if: always()` too, and let none begin; a deploy keeps its five minutes
+    /// Also stop or skip jobs and steps with `if: always()`
+    ///
+    /// A deployment job still gets its five-minute grace period.
     #[arg(long)]
     pub force: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -322,29 +368,31 @@ pub struct Cancel {
 
 #[derive(Args, Debug)]
 pub struct Explain {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
-    /// Key, name or id of a job; all of them unless said
+    /// Job name, job key in the workflow, or ID such as job-9 [default: all jobs]
     pub job: Option<String>,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// Open it on the farm's page instead
+    /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Retry {
-    /// run-7, or 7. Of `stead run` only the last one, which need not be named: it goes on here with the same options, but for
-    /// those of actions
+    /// Run ID, such as run-7 or 7; required on a farm [default: the latest local run]
     pub run: Option<String>,
-    /// Also where that repeats a job with an environment which needs nothing that made the run fail
+    /// Allow the retry to repeat a deployment that already succeeded
+    ///
+    /// Without this option, the retry is refused if it would re-run a successful job that has an
+    /// `environment` and does not depend on a job that made the run fail.
     #[arg(long)]
     pub redeploy: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -361,17 +409,24 @@ pub struct Artifacts {
 
 #[derive(Debug, Subcommand)]
 pub enum ArtifactsVerb {
-    /// List a run's artifacts, with their sizes
+    /// List a run's artifacts and their sizes
+    #[command(after_help = examples!["stead artifacts list", "stead artifacts list run-7"])]
     List(ArtifactsList),
-    /// Fetch a run's artifacts
+    /// Download a run's artifacts
+    #[command(after_help = examples![
+        "# Download all artifacts of the latest run",
+        "stead artifacts get --dir artifacts",
+        "# Download the artifact `dist` into out/dist",
+        "stead artifacts get run-7 dist --dir out",
+    ])]
     Get(ArtifactsGet),
 }
 
 #[derive(Args, Debug)]
 pub struct ArtifactsList {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -380,14 +435,14 @@ pub struct ArtifactsList {
 
 #[derive(Args, Debug)]
 pub struct ArtifactsGet {
-    /// run-7, or 7; by default the newest
+    /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
-    /// The artifact's name; by default all of them
+    /// Artifact name [default: all artifacts]
     pub name: Option<String>,
-    /// Where they are put, each in a folder of its name
+    /// Destination directory; each artifact goes into a subdirectory with its name
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -396,13 +451,13 @@ pub struct ArtifactsGet {
 
 #[derive(Args, Debug)]
 pub struct Completions {
-    /// The shell that reads them
+    /// Shell to generate completions for
     pub shell: clap_complete::Shell,
 }
 
 #[derive(Args, Debug)]
 pub struct Man {
-    /// The folder to write the pages into, as `man -M` wants it: `DIR/man1/stead.1` and so on
+    /// Output directory; the pages are written to DIR/man1, for use with `man -M DIR`
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
 }

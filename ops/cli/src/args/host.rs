@@ -5,25 +5,30 @@ use clap::Args;
 // Kept in the state for `stead retry`, so that nothing secret belongs here.
 #[derive(Args, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Host {
-    /// Jobs that run at once [default: one more than there are cores]
+    /// Maximum number of jobs to run at once [default: the number of CPU cores plus one]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
-    /// Labels that this host has besides the usual ones, separated by commas. With
-    /// `NAME=docker://IMAGE`, jobs that ask for this one run in the image
+    /// Additional `runs-on` labels for this machine, separated by commas
+    ///
+    /// With `NAME=docker://IMAGE`, jobs that request the label NAME run in a container of that
+    /// image.
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     pub labels: Vec<String>,
-    /// Run the jobs that deploy to this environment, too; may be given several times. Others
-    /// are left out, and what needs them
+    /// Also run the jobs that deploy to this environment (repeatable)
+    ///
+    /// By default, jobs that have an `environment` are skipped, and so are the jobs that need them.
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,
-    /// Give the steps your own home and environment, with all settings and keys in them, instead of
-    /// a new home and the variables that find your tools
+    /// Give steps your own home directory and environment variables
+    ///
+    /// Steps then use all your settings and credentials. By default, each job gets a new home
+    /// directory and only the variables that are needed to find your tools.
     #[arg(long)]
     pub host_env: bool,
-    /// Let `sudo` in steps change this machine
+    /// Allow steps to use `sudo`, which can modify this machine
     #[arg(long)]
     pub sudo: bool,
-    /// Keep the folders of jobs that fail, and say how to get there
+    /// Keep the workspaces of failed jobs, and print how to open a shell in them
     #[arg(long)]
     pub keep: bool,
 }

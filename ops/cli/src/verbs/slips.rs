@@ -10,13 +10,19 @@ use crate::args::Host;
 
 /// What people know from `act`, and how it is said here.
 const OF_ACT: [(&[&str], &str); 7] = [
-    (&["-W", "--workflows"], "name the file or folder, as in `stead run ci.yml`"),
-    (&["-e", "--eventpath"], "it is `--event NAME --event-payload FILE`"),
-    (&["-s"], "it is `--secret NAME`"),
-    (&["-P", "--platform"], "it is `--labels ubuntu-latest=docker://IMAGE` of `stead run`"),
-    (&["-n", "--dryrun", "--dry-run"], "`stead lint` checks pipelines, and runs nothing"),
-    (&["--secret-file"], "export them (`set -a; . ./FILE`), and say `--secret NAME` for each"),
-    (&["--env-file", "--var-file", "--input-file"], "say each by `--env`, `--var` or `--input`"),
+    (&["-W", "--workflows"], "pass the file or directory as an argument, as in `stead run ci.yml`"),
+    (&["-e", "--eventpath"], "use `--event NAME --event-payload FILE`"),
+    (&["-s"], "use `--secret NAME`"),
+    (&["-P", "--platform"], "use `stead run --labels ubuntu-latest=docker://IMAGE`"),
+    (&["-n", "--dryrun", "--dry-run"], "use `stead lint` to check workflows without running them"),
+    (
+        &["--secret-file"],
+        "export the secrets (`set -a; . ./FILE`), then pass `--secret NAME` for each one",
+    ),
+    (
+        &["--env-file", "--var-file", "--input-file"],
+        "pass each value with `--env`, `--var` or `--input`",
+    ),
 ];
 
 /// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
@@ -38,7 +44,8 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
         error.insert(ContextKind::InvalidValue, ContextValue::String("***".to_owned()));
     }
     if verb == "secret" && error.kind() == ErrorKind::UnknownArgument && !said.starts_with('-') {
-        let why = "one word too many; the value of `secret set` comes from stdin, or --from-file\n";
+        let why =
+            "unexpected argument; `stead secret set` reads the value from stdin or --from-file\n";
         return clap::Error::raw(error.kind(), why);
     }
     let of_run = Host::augment_args(clap::Command::new("run"));
@@ -46,7 +53,7 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
     if verb != "submit" || !is_of_run {
         return error;
     }
-    let why = format!("`{said}` is for `stead run`: a farm runs jobs on its own agents\n");
+    let why = format!("`{said}` applies only to `stead run`; a farm runs jobs on its own agents\n");
     clap::Error::raw(error.kind(), why)
 }
 
@@ -59,9 +66,11 @@ fn tip(error: &clap::Error, verb: &str) -> Option<String> {
         return Some((*tip).to_owned());
     }
     match (verb, &*said) {
-        ("run", "--wait") => return Some("leave it out: `stead run` always waits".to_owned()),
+        ("run", "--wait") => {
+            return Some("omit `--wait`: `stead run` always waits for the run".to_owned());
+        }
         ("submit", "--changed") => {
-            return Some("what is submitted runs, whatever has changed".to_owned());
+            return Some("omit `--changed`: `stead submit` ignores `paths` filters".to_owned());
         }
         _ => (),
     }
@@ -70,12 +79,12 @@ fn tip(error: &clap::Error, verb: &str) -> Option<String> {
     let (known, plural) = (all.find_subcommand(verb)?, format!("{}s", verb.trim_end_matches('s')));
     let lists = all.find_subcommand(&plural).is_some_and(|it| !it.has_subcommands());
     if lists && ["list", "ls"].contains(&&*said) {
-        return Some(format!("`stead {plural}` lists them"));
+        return Some(format!("to list {plural}, run `stead {plural}`"));
     }
     if said == "--project" && known.get_positionals().any(|it| it.get_id() == "run") {
-        return Some("leave it out: no two runs of a farm have the same number".to_owned());
+        return Some("omit `--project`: run IDs are unique across the farm".to_owned());
     }
     let shown = known.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
     let words = Vec::from_iter(shown.map(clap::Command::get_name)).join(", ");
-    word.map(|_| format!("`stead {verb}` knows {words}"))
+    word.map(|_| format!("the subcommands of `stead {verb}` are: {words}"))
 }

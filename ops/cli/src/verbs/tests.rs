@@ -120,15 +120,15 @@ fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
 #[test]
 fn bad_usage_says_what_would_do() {
     for (verb, rest, want) in [
-        ("submit", "--slots 2", "`--slots` is for `stead run`"),
+        ("submit", "--slots 2", "`--slots` applies only to `stead run`"),
         ("submit", "--jsno", "--json"),
         ("run", "--secret-file .secrets", "`--secret NAME` for each"),
         ("run", "--wait", "always waits"),
-        ("run", "-n", "`stead lint` checks"),
-        ("agent", "list", "`stead agents` lists them"),
-        ("explain", "2 --project web", "leave it out"),
-        ("runs", "ls", "`stead runs` lists them"),
-        ("token", "add", "`stead token` knows create, list"),
+        ("run", "-n", "use `stead lint` to check"),
+        ("agent", "list", "to list agents, run `stead agents`"),
+        ("explain", "2 --project web", "omit `--project`"),
+        ("runs", "ls", "to list runs, run `stead runs`"),
+        ("token", "add", "`stead token` are: create, list"),
         ("agent", "--data-dir d --cache-listen 7001", "as 0.0.0.0:7001"),
     ] {
         let said = explained(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
