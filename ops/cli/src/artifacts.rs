@@ -105,7 +105,7 @@ impl std::fmt::Display for Fetched {
         write!(to, "artifact {}: {files}, {size} in {}", clean(&self.name), clean(&self.dir))?;
         match self.other_files {
             0 => Ok(()),
-            others => write!(to, ", beside {} from before", count(others, "file")),
+            others => write!(to, " (the directory also has {})", count(others, "older file")),
         }
     }
 }
@@ -131,11 +131,13 @@ pub(crate) async fn fetch(
     if let (Some(name), true) = (name, wanted.is_empty()) {
         let names: Vec<_> = all.iter().map(|artifact| clean(&artifact.name)).collect();
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        return Err(Failure::usage(format!("{run} has no artifact `{name}`; it has: {names}")));
+        return Err(Failure::usage(format!(
+            "artifact `{name}` not found in {run}; available artifacts: {names}"
+        )));
     }
     if !wanted.is_empty() {
-        let made =
-            make(dir).with_context(|| format!("cannot make `{}` for artifacts", dir.display()));
+        let made = make(dir)
+            .with_context(|| format!("cannot create the artifact directory `{}`", dir.display()));
         made.map_err(Failure::of_named)?;
     }
     if name.is_none() {
@@ -144,7 +146,7 @@ pub(crate) async fn fetch(
     let mut fetched = Vec::new();
     for artifact in wanted {
         let dest = dir.join(folder_of(&artifact.name)?);
-        let what = format!("cannot fetch the artifact `{}`", clean(&artifact.name));
+        let what = format!("cannot download artifact `{}`", clean(&artifact.name));
         let written = write_out(blobs, artifact, dest.clone(), name.is_some()).await;
         let other_files = written.map_err(|it| not_written(it, what))?;
         let v1::Artifact { name, files, bytes, .. } = artifact.clone();
@@ -163,7 +165,7 @@ fn make(dir: &Path) -> std::io::Result<()> {
     if repository_of(&dir.canonicalize()?).is_some() {
         std::fs::write(dir.join(".gitignore"), "*\n")?;
         out::tell(format!(
-            "note: `{}` is new, and its `.gitignore` hides it from git\n",
+            "note: created `{}` with a `.gitignore` so that Git ignores it\n",
             dir.display()
         ));
     }
@@ -177,12 +179,13 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
     let has_settings = dir.join(".git").exists() || home().as_ref() == Some(&dir);
     let tracked = || git(&dir, &["--literal-pathspecs", "ls-files", "--", name]);
     let what = match name.starts_with('.') && has_settings {
-        true => "be among settings",
-        false if tracked().is_some_and(|it| !it.is_empty()) => "go over files that git tracks",
+        true => "create a hidden directory that programs may read as configuration",
+        false if tracked().is_some_and(|it| !it.is_empty()) => "overwrite files that Git tracks",
         false => return Ok(()),
     };
     Err(Failure::usage(format!(
-        "the artifact `{}` would {what}\n  hint: say another folder, or give `stead artifacts get` its name",
+        "downloading artifact `{}` would {what}\n  \
+         hint: choose another directory, or pass the artifact's name to `stead artifacts get`",
         clean(name)
     )))
 }
@@ -190,9 +193,12 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
 /// Something of a person's stands where a tree is to go. Only files are written over.
 #[derive(Debug, thiserror::Error)]
 enum InTheWay {
-    #[error("`{}` is in its way\n  hint: move that away, or name another folder", clean(&.0.to_string_lossy()))]
+    #[error("`{}` already exists and cannot be replaced\n  \
+         hint: move it, or choose another directory", clean(&.0.to_string_lossy()))]
     Other(PathBuf),
-    #[error("it would go into the checkout `{}`\n  hint: say another folder, remove that one if an earlier fetch made it, or give `stead artifacts get` its name", clean(&.0.to_string_lossy()))]
+    #[error("the destination `{}` is a Git repository\n  \
+         hint: choose another directory, remove this one if an earlier download created it, or \
+         pass the artifact's name to `stead artifacts get`", clean(&.0.to_string_lossy()))]
     Checkout(PathBuf),
 }
 
@@ -290,7 +296,7 @@ pub fn folder_of(name: &str) -> Result<&Path, Failure> {
             Ok(path)
         }
         _ => Err(Failure::Farm(anyhow::anyhow!(
-            "the artifact `{}` has a name that no folder can have",
+            "cannot download artifact `{}`: its name is not allowed as a directory name",
             clean(name)
         ))),
     }

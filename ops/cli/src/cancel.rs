@@ -32,7 +32,8 @@ pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
         true => out::line(going(id, &arguments, &["watch"])),
         false if args.force => out::line(format_args!("{id} is being cancelled")),
         false => out::prose(format!(
-            "{id} is being cancelled; what says `if: always()` goes on unless you add --force"
+            "{id} is being cancelled; jobs and steps with `if: always()` still run unless you \
+             pass --force"
         )),
     }
 }

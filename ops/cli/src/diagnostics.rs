@@ -99,8 +99,11 @@ impl<'a> Checked<'a> {
             let _ = writeln!(out, "{errors} errors");
         }
         if let Some(more) = warnings.checked_sub(warnings_max).filter(|more| *more > 0) {
-            let _ =
-                writeln!(out, "warning: {more} more: `stead lint {}` shows all", self.found.shown);
+            let _ = writeln!(
+                out,
+                "warning: {more} more not shown; run `stead lint {}` to see all warnings",
+                self.found.shown
+            );
         }
         (out, good)
     }

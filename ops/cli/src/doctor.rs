@@ -35,7 +35,7 @@ const BARS: [(&str, &str, &str); 3] = [
 
 #[derive(clap::Args, Debug)]
 pub struct Doctor {
-    /// Print it as one JSON object on stdout
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
 }
@@ -67,7 +67,7 @@ enum State {
 ///
 /// [`Failure::Farm`] where nothing can be tried here: there is no room for a temporary file.
 pub(crate) async fn run(args: Doctor) -> Result<(), Failure> {
-    let scratch = tempfile::tempdir().context("make a folder to try things in")?;
+    let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let findings = [
         git().await,
         node(scratch.path()).await,
@@ -88,9 +88,12 @@ impl Finding {
     fn text(&self) -> String {
         let Self { name, gives, state } = self;
         match state {
-            State::Found(which) => format!("has    {name:<15} {}\n", clean(which)),
+            State::Found(which) => format!("found    {name:<15} {}\n", clean(which)),
             State::Missing { why, remedy } => {
-                format!("lacks  {name:<15} {gives}\n  {}\n  to get it: {remedy}\n", clean(why),)
+                format!(
+                    "missing  {name:<15} needed for {gives}\n  {}\n  fix: {remedy}\n",
+                    clean(why)
+                )
             }
         }
     }
@@ -101,7 +104,7 @@ async fn git() -> Finding {
         Ok(said) => State::Found(said.trim_start_matches("git version ").to_owned()),
         Err(why) => State::Missing { why, remedy: "install git".to_owned() },
     };
-    Finding { name: "git", gives: "repositories in checkouts, and actions of others", state }
+    Finding { name: "git", gives: "`.git` in checkouts and third-party actions", state }
 }
 
 async fn node(scratch: &Path) -> Finding {
@@ -110,7 +113,7 @@ async fn node(scratch: &Path) -> Finding {
         Ok(node) => State::Found(node.display().to_string()),
         Err(why) => State::Missing { why, remedy: "install Node.js 24".to_owned() },
     };
-    Finding { name: "node", gives: "actions in JavaScript", state }
+    Finding { name: "node", gives: "JavaScript actions", state }
 }
 
 async fn docker() -> Finding {
@@ -118,8 +121,8 @@ async fn docker() -> Finding {
     let state = match asked.await {
         Ok(version) => State::Found(format!("engine {version}")),
         Err(why) => {
-            let remedy = "install Docker, start it, and join its group: `sudo usermod -aG docker $USER` \
-                          (an agent with `--containers shared` wants nothing but the program `docker`)";
+            let remedy = "install and start Docker, then run `sudo usermod -aG docker $USER` \
+                          (an agent with `--containers shared` needs only the `docker` client)";
             State::Missing { why, remedy: remedy.to_owned() }
         }
     };
@@ -132,36 +135,41 @@ async fn podman() -> Finding {
         Ok(version) => State::Found(version),
         Err((why, remedy)) => State::Missing { why, remedy },
     };
-    let gives = "an engine for each job, with `stead agent --containers shared`";
+    let gives = "per-job container engines (`stead agent --containers shared`)";
     Finding { name: "podman", gives, state }
 }
 
 /// The version of what runs engines for jobs; or why it cannot, and what helps.
 pub(crate) async fn own_engines() -> Result<String, (String, String)> {
-    let needs = "install podman from 4.6 on, and slirp4netns, or passt where it is podman 5";
+    let needs = "install Podman 4.6 or later and slirp4netns (with Podman 5, passt also works)";
     let said = answer("podman", &["--version"]).await.map_err(|why| (why, needs.to_owned()))?;
     let version = said.trim_start_matches("podman version ").to_owned();
     let mut numbers = version.split('.').map_while(|part| part.parse::<u32>().ok());
     let major = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if major < PODMAN_MIN {
-        return Err((format!("podman is {version}"), needs.to_owned()));
+        return Err((format!("Podman {version} is too old"), needs.to_owned()));
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let has = |name| std::env::split_paths(&path).any(|folder| folder.join(name).is_file());
     if !(has("slirp4netns") || major.0 >= PASST_SINCE && has("pasta")) {
-        return Err(("its containers have no network".to_owned(), needs.to_owned()));
+        return Err((
+            "Podman has no network backend for rootless containers".to_owned(),
+            needs.to_owned(),
+        ));
     }
     let is_open = std::fs::metadata(TUN).is_ok_and(|it| it.permissions().mode() & 0o006 == 0o006);
     match is_open {
         true => Ok(version),
-        false => Err((format!("only root may use `{TUN}`"), format!("`sudo chmod 666 {TUN}`"))),
+        false => {
+            Err((format!("only root can access `{TUN}`"), format!("run `sudo chmod 666 {TUN}`")))
+        }
     }
 }
 
 /// Cached steps run in namespaces of their own.
 fn isolation(scratch: &Path) -> Result<Finding, Failure> {
     let state = match sandbox::support(&host::program()?, scratch) {
-        Support::Enforced => State::Found("in namespaces".to_owned()),
+        Support::Enforced => State::Found("Linux namespaces".to_owned()),
         Support::Missing(why) => {
             let is_so = |name: &str, value: &str| {
                 let file = Path::new("/proc/sys").join(name.replace('.', "/"));
@@ -169,13 +177,13 @@ fn isolation(scratch: &Path) -> Result<Finding, Failure> {
             };
             let bar = BARS.iter().find(|(name, bars, _)| is_so(name, bars));
             let remedy = match bar {
-                Some((name, _, lets)) => format!("`sudo sysctl -w {name}={lets}`"),
-                None => "in a container, start that with `--privileged`".to_owned(),
+                Some((name, _, lets)) => format!("run `sudo sysctl -w {name}={lets}`"),
+                None => "if this is a container, start it with `--privileged`".to_owned(),
             };
             State::Missing { why, remedy }
         }
     };
-    Ok(Finding { name: "isolation", gives: "results of cached steps are kept", state })
+    Ok(Finding { name: "isolation", gives: "storing the results of cached steps", state })
 }
 
 fn control_groups() -> Result<Finding, Failure> {
@@ -183,16 +191,16 @@ fn control_groups() -> Result<Finding, Failure> {
         Ok(groups) => {
             groups.remove();
             match groups.missing() {
-                None => State::Found("for memory, CPU and processes".to_owned()),
-                Some(missing) => State::Found(format!("but none for: {missing}")),
+                None => State::Found("memory, CPU and process limits".to_owned()),
+                Some(missing) => State::Found(format!("partial; missing controllers: {missing}")),
             }
         }
         Err(why) => {
-            let remedy = "`systemd-run --user --scope -p Delegate=yes stead …`, or root";
+            let remedy = "run as root, or use `systemd-run --user --scope -p Delegate=yes stead …`";
             State::Missing { why, remedy: remedy.to_owned() }
         }
     };
-    Ok(Finding { name: "control groups", gives: "jobs held to their memory and CPU", state })
+    Ok(Finding { name: "control groups", gives: "memory and CPU limits for jobs", state })
 }
 
 /// The first line that a program says.
@@ -201,11 +209,15 @@ async fn answer(program: &str, words: &[&str]) -> Result<String, String> {
     command.args(words).stdin(Stdio::null()).kill_on_drop(true);
     let output = match tokio::time::timeout(ANSWER_MAX, command.output()).await {
         Ok(Ok(output)) => output,
-        Ok(Err(error)) => return Err(format!("`{program}`: {error}")),
-        Err(_) => return Err(format!("`{program}` did not answer in {ANSWER_MAX:?}")),
+        Ok(Err(error)) => return Err(format!("cannot run `{program}`: {error}")),
+        Err(_) => return Err(format!("`{program}` did not respond within {ANSWER_MAX:?}")),
     };
     let text = if output.status.success() { output.stdout } else { output.stderr };
     let text = String::from_utf8_lossy(&text);
-    let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("it says nothing");
-    if output.status.success() { Ok(line.to_owned()) } else { Err(format!("`{program}`: {line}")) }
+    let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("no output");
+    if output.status.success() {
+        Ok(line.to_owned())
+    } else {
+        Err(format!("`{program}` failed: {line}"))
+    }
 }

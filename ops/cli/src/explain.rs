@@ -75,7 +75,7 @@ pub(crate) async fn jobs(
     let explained = reach.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::explain_job);
     explained.await.map(|answer| answer.jobs).map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
-            "{}\n  hint: `stead explain{} {id}` lists its jobs",
+            "{}\n  hint: run `stead explain{} {id}` to list the run's jobs",
             status.message(),
             reach.arguments
         )),
@@ -86,27 +86,29 @@ pub(crate) async fn jobs(
 /// `stead run` has no other agent. What follows a colon is a job's own message.
 fn without_this_machine(state: &str) -> String {
     let (head, message) = state.split_at(state.find(':').unwrap_or(state.len()));
-    head.strip_suffix(&format!(" at {AGENT_NAME}")).unwrap_or(head).to_owned() + message
+    head.strip_suffix(&format!(" on {AGENT_NAME}")).unwrap_or(head).to_owned() + message
 }
 
 /// What its row adds to the farm's words of a job. Steps are timed by their agent's clock.
 fn doing(row: &v1::Job, now_ms: u64) -> String {
     if let Some(step) = under_way(row) {
         let is_first = step.status() == v1::step_progress::Status::ReadsTools;
-        let why = waits(step).or(is_first.then_some("reads its machine's tools, once"));
+        let why =
+            waits(step).or(is_first.then_some("scanning the machine's tools for the first time"));
         let why = why.map_or_else(String::new, |why| format!(" ({why})"));
         let since = duration(now_ms.saturating_sub(step.started_ms));
-        return format!(": {}{why}, for {since}", called(step.index, &step.name));
+        return format!(": {}{why}, {since} elapsed", called(step.index, &step.name));
     }
     if row.status() != v1::job::Status::Running {
         let allowed = summary::is_allowed(row).then_some(" (allowed by `continue-on-error`)");
         return allowed.unwrap_or_default().to_owned();
     }
     match row.steps.iter().map(|step| now_ms.saturating_sub(step.finished_ms)).min() {
-        None => "; no step is known to have begun".to_owned(),
+        None => "; no step has been reported as started".to_owned(),
         Some(..BETWEEN_STEPS_MS_MAX) => String::new(),
         Some(ms) => format!(
-            "; no step has run for {}: if its result waits for the object store, `stead status` says why",
+            "; no step has run for {}: the job may be waiting for the object store, \
+             check `stead status`",
             duration(ms)
         ),
     }
@@ -123,19 +125,19 @@ fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
             _ => (format!("attempt {}", alike[0].attempt), &alike[0]),
         };
         let at = match &*ended.agent {
-            "" => " at an agent that is gone".to_owned(),
+            "" => " on a removed agent".to_owned(),
             AGENT_NAME => String::new(),
-            agent => format!(" at {}", clean(agent)),
+            agent => format!(" on {}", clean(agent)),
         };
         text += &format!("\n  {which}{at}: {}", how(ended));
     }
     text.extend(notes.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
-        let results = count(u64::from(job.stale_results), "result");
+        let results = count(u64::from(job.stale_results), "late result");
         let (attempt, at) = (job.stale_attempt, date(job.stale_ms));
         text += &format!(
-            "\n  {results} refused, of an attempt that was over: the last of attempt {attempt}, \
-             at {at} (UTC)"
+            "\n  {results} rejected because the attempt had already ended \
+             (latest: attempt {attempt}, at {at} UTC)"
         );
     }
     text
@@ -147,9 +149,9 @@ fn how(ended: &v1::EndedAttempt) -> String {
         class => class.in_words(),
     });
     match (class, &*clean(&ended.message)) {
-        (None, "") => "given back".to_owned(),
+        (None, "") => "returned by the agent".to_owned(),
         (None, said) | (Some(said), "") => said.to_owned(),
-        (Some(class), message) => format!("{class}, {message}"),
+        (Some(class), message) => format!("{class} ({message})"),
     }
 }
 
@@ -217,8 +219,8 @@ mod tests {
             let status = v1::job::Status::Running.into();
             doing(&v1::Job { status, steps, ..Default::default() }, 60_000)
         };
-        assert_eq!(told(vec![]), "; no step is known to have begun");
-        assert_eq!(told(vec![step(Running, 55_000)]), ": step 1 Build, for 5.0s");
+        assert_eq!(told(vec![]), "; no step has been reported as started");
+        assert_eq!(told(vec![step(Running, 55_000)]), ": step 1 Build, 5.0s elapsed");
         assert_eq!(told(vec![step(Done, 0), step(Done, 59_000)]), "");
         assert!(told(vec![step(Done, 30_000)]).starts_with("; no step has run for 30.0s: "));
     }
@@ -228,11 +230,11 @@ mod tests {
         let job = v1::JobExplanation {
             job_id: 3,
             name: "test (a)".into(),
-            state: "attempt 2 runs at b".into(),
+            state: "attempt 2 is running on b".into(),
             attempts: vec![v1::EndedAttempt {
                 attempt: 1,
                 failure_class: v1::FailureClass::Preempted.into(),
-                message: "its agent gave it back".into(),
+                message: "the agent shut down".into(),
                 ..Default::default()
             }],
             stale_results: 1,
@@ -242,10 +244,10 @@ mod tests {
         };
         assert_eq!(
             lines(&job, &[]),
-            "test (a)  attempt 2 runs at b\n  \
-             attempt 1 at an agent that is gone: preempted, its agent gave it back\n  \
-             1 result refused, of an attempt that was over: the last of attempt 1, \
-             at 2000-02-29 00:00:00 (UTC)"
+            "test (a)  attempt 2 is running on b\n  \
+             attempt 1 on a removed agent: preempted (the agent shut down)\n  \
+             1 late result rejected because the attempt had already ended \
+             (latest: attempt 1, at 2000-02-29 00:00:00 UTC)"
         );
         assert_eq!(
             json((RunId::from_counter(1), ""), (&job, None), &[])["attempts"][0]["failure_class"],
@@ -258,6 +260,9 @@ mod tests {
         };
         let attempts = vec![at(1, "a"), at(2, "a"), at(3, "a"), at(4, "b")];
         let told = lines(&v1::JobExplanation { attempts, ..<_>::default() }, &[]);
-        assert_eq!(told.trim(), "attempts 1 to 3 at a: given back\n  attempt 4 at b: given back");
+        assert_eq!(
+            told.trim(),
+            "attempts 1 to 3 on a: returned by the agent\n  attempt 4 on b: returned by the agent"
+        );
     }
 }

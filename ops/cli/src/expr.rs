@@ -55,7 +55,7 @@ impl World for Here {
     }
 
     fn hash_files(&self, _: &[String]) -> Result<String, String> {
-        Err("`hashFiles` needs the workspace of a job".to_owned())
+        Err("`hashFiles` is available only in a job, because it reads the workspace".to_owned())
     }
 }
 

@@ -30,15 +30,17 @@ pub struct Found {
 #[derive(Debug, thiserror::Error)]
 pub enum FindError {
     #[error(
-        "no pipeline in `{}`: neither .steading/pipelines/*.yml nor .github/workflows/*.yml is there\n  \
-         hint: name the file, or write .steading/pipelines/main.yml", .0.display()
+        "no workflow found in `{}`\n  \
+         hint: pass a workflow file, or create one in .steading/pipelines or .github/workflows", .0.display()
     )]
     None(PathBuf),
-    #[error("several pipelines in `{}`: {}\n  hint: name one of them", folder.display(), names.join(", "))]
+    #[error("multiple workflows found in `{}`: {}\n  \
+         hint: pass one of them as an argument", folder.display(), names.join(", "))]
     Several { folder: PathBuf, names: Vec<String> },
-    #[error("`{}` is not there\n  hint: without a file, .steading/pipelines/*.yml and .github/workflows/*.yml are looked for", .0.display())]
+    #[error("`{}` not found\n  \
+         hint: omit the file to use the workflows in .steading/pipelines or .github/workflows", .0.display())]
     NotThere(PathBuf),
-    #[error("there is no pipeline `{name}`\n  hint: {hint}")]
+    #[error("workflow `{name}` not found\n  hint: {hint}")]
     Misspelt { name: String, hint: String },
     #[error("cannot read `{}`", path.display())]
     Read {
@@ -46,14 +48,15 @@ pub enum FindError {
         #[source]
         source: std::io::Error,
     },
-    #[error("the source `{}` is no folder", .0.display())]
+    #[error("the source `{}` is not a directory", .0.display())]
     Source(PathBuf),
     #[error(
-        "{}:1:1: the pipeline has {bytes} bytes, and may have {PIPELINE_BYTES_MAX}\n  \
-         hint: move scripts into files of the repository", path.display()
+        "{}:1:1: the workflow is too large: {bytes} bytes, limit {PIPELINE_BYTES_MAX}\n  \
+         hint: move long scripts into separate files in the repository", path.display()
     )]
     TooLarge { path: PathBuf, bytes: u64 },
-    #[error("`{}` is no file\n  hint: a pipeline is not read from a pipe or a device: write it to a file", .0.display())]
+    #[error("`{}` is not a regular file\n  \
+         hint: a workflow cannot be read from a pipe or a device; save it to a file", .0.display())]
     NoFile(PathBuf),
     #[error("{0}")]
     Fetch(String),
@@ -174,7 +177,7 @@ pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     if path.with_extension("yaml").exists() {
         static TOLD: std::sync::Once = std::sync::Once::new();
         TOLD.call_once(|| {
-            eprintln!("warning: `overlay.yaml` is not read: name it `{OVERLAY_FILE}`")
+            eprintln!("warning: `overlay.yaml` is ignored; rename it to `{OVERLAY_FILE}`")
         });
     }
     if path.exists() { read(&path).map(Some) } else { Ok(None) }
@@ -248,12 +251,14 @@ fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
     let stems = around(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
     let stems = Vec::from_iter(stems);
     let is_word = name.file_stem() == Some(name.as_os_str()) && !stems.is_empty();
-    let all = || is_word.then(|| format!("here are: {}", stems.join(", ")));
+    let all = || is_word.then(|| format!("available workflows: {}", stems.join(", ")));
     let word = name.to_str()?;
     let is_job = is_word && parsed(here).any(|(_, it)| it.jobs.iter().any(|job| job.key == word));
     let hint = match is_job {
-        true => format!("it is a job: `stead run --job {word}` runs that alone"),
-        false if is_event(word) => format!("it is an event: `stead run --event {word}` plays it"),
+        true => format!("`{word}` is a job; run it with `stead run --job {word}`"),
+        false if is_event(word) => {
+            format!("`{word}` is an event; simulate it with `stead run --event {word}`")
+        }
         false => did_you_mean(name.with_extension("").to_str()?, &stems).or_else(all)?,
     };
     Some(FindError::Misspelt { name: name.display().to_string(), hint })
@@ -382,8 +387,13 @@ mod tests {
             check(&files, Some(name), here, ".github/workflows/b.yml in .");
         }
         check(&[files[0], "b/x"], Some("b"), "", ".github/workflows/b.yml in .");
-        check(&files, Some("deploy"), "", "there is no pipeline `deploy`\n  hint: here are: b, ci");
-        check(&files, Some("cii"), "", "there is no pipeline `cii`\n  hint: did you mean `ci`?");
+        check(
+            &files,
+            Some("deploy"),
+            "",
+            "workflow `deploy` not found\n  hint: available workflows: b, ci",
+        );
+        check(&files, Some("cii"), "", "workflow `cii` not found\n  hint: did you mean `ci`?");
         check(&files, Some("src/b.yml"), "", "not there");
         check(&[files[0], "b.yml"], Some("b.yml"), "", "b.yml in .");
     }

@@ -13,10 +13,10 @@ use crate::exit::Failure;
 pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Failure> {
     let what = match duration_s(text) {
         Some(seconds) if seconds >= least_s => return Ok(seconds.saturating_mul(1_000)),
-        Some(_) => format!("is less than {least_s}s"),
-        None => "is no duration".to_owned(),
+        Some(_) => format!("is shorter than the minimum of {least_s}s"),
+        None => "is not a valid duration".to_owned(),
     };
-    Err(Failure::usage(format!("`{text}` {what}\n  hint: write {examples}")))
+    Err(Failure::usage(format!("`{text}` {what}\n  hint: use a value such as {examples}")))
 }
 
 /// Reads what a file holds. `shown`: what messages call that.
@@ -27,8 +27,8 @@ pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Fail
 pub fn json_object(shown: &str, bytes: &[u8]) -> Result<Map<String, Value>, Failure> {
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err(Failure::usage(format!("{shown} is no JSON object"))),
-        Err(error) => Err(Failure::usage(format!("{shown} is no JSON: {error}"))),
+        Ok(_) => Err(Failure::usage(format!("{shown} is not a JSON object"))),
+        Err(error) => Err(Failure::usage(format!("{shown} is not valid JSON: {error}"))),
     }
 }
 

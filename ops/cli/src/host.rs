@@ -31,7 +31,9 @@ pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let image =
         |(label, (name, place)): (&String, (&str, &str))| match place.strip_prefix("docker://") {
             Some(image) if !image.is_empty() => Ok((name.trim().to_lowercase(), image.to_owned())),
-            _ => Err(Failure::usage(format!("the label `{label}`: want `NAME=docker://IMAGE`"))),
+            _ => Err(Failure::usage(format!(
+                "invalid label `{label}`: expected `NAME=docker://IMAGE`"
+            ))),
         };
     with.map(image).collect()
 }
@@ -50,9 +52,11 @@ pub fn cores() -> u32 {
 ///
 /// Its own path cannot be found out, or is no text.
 pub fn program() -> anyhow::Result<Vec<String>> {
-    let path = std::env::current_exe().context("find this program's own path")?;
+    let path = std::env::current_exe().context("cannot find the path of the `stead` binary")?;
     let path = path.into_os_string().into_string();
-    Ok(vec![path.map_err(|path| anyhow::anyhow!("the path {path:?} of this program is no text"))?])
+    Ok(vec![path.map_err(|path| {
+        anyhow::anyhow!("the path of the `stead` binary, {path:?}, is not valid UTF-8")
+    })?])
 }
 
 /// What this host has for jobs.
@@ -73,7 +77,8 @@ pub fn resources() -> Resources {
 pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
     let Some(closed) = steading_cas::closed_folder(&data_dir.join("cas")) else { return Ok(()) };
     Err(Failure::usage(format!(
-        "this user cannot write into `{}`\n  hint: if it was once started as another one: chown -R {} {}",
+        "cannot write to `{}`: permission denied\n  \
+         hint: if `stead` previously ran here as another user, run: chown -R {} {}",
         closed.display(),
         nix::unistd::geteuid(),
         crate::text::quoted_path(data_dir)

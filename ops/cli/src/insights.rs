@@ -13,7 +13,7 @@ use crate::out;
 use crate::out::tell_line;
 use crate::reach::{Reach, run_id};
 use crate::screen::plain;
-use crate::text::{clean, duration};
+use crate::text::{clean, count, duration};
 
 /// The slowest tests that are printed.
 const SLOWEST_SHOWN: usize = 10;
@@ -23,22 +23,25 @@ const GIST_BYTES_MIN: usize = 24;
 
 #[derive(Args, Debug)]
 pub struct Search {
-    /// Whole words, all in one line, in any case; '"in a row"'; after `--` also -without
+    /// Words that must all appear in one line
+    ///
+    /// The search matches whole words and ignores case. Put a phrase in double quotes, as in '"out
+    /// of memory"'. To exclude a word, prefix it with `-` and put it after `--`.
     #[arg(required = true)]
     words: Vec<String>,
-    /// Only jobs that have this in their name
-    #[arg(long, value_name = "PART")]
+    /// Search only jobs whose name contains this text
+    #[arg(long, value_name = "TEXT")]
     job: Option<String>,
-    /// Only runs of this branch, or full ref
+    /// Search only runs of this branch or full ref
     #[arg(long = "ref", value_name = "REF")]
     git_ref: Option<String>,
-    /// Only runs that are younger than this: 2h, 7d
+    /// Search only runs newer than this, such as 2h or 7d
     #[arg(long, value_name = "DURATION")]
     since: Option<String>,
-    /// Only runs that are older than this
+    /// Search only runs older than this, such as 2h or 7d
     #[arg(long, value_name = "DURATION")]
     until: Option<String>,
-    /// How many lines at most; of one log there are five at most
+    /// Maximum number of lines to print; at most five come from each log
     #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     #[command(flatten)]
@@ -47,9 +50,14 @@ pub struct Search {
 
 #[derive(Args, Debug)]
 pub struct Tests {
-    /// run-7, or 7: its tests, with the runs before it as their history [default: the last runs of a branch]
+    /// Show the tests of this run, such as run-7 or 7 [default: the latest runs of a branch]
+    ///
+    /// Each test's history comes from the runs before this one.
     run: Option<String>,
-    /// A branch, or a full ref [default: the first trusted one with tests, else that of the last run]
+    /// Show the tests of this branch or full ref
+    ///
+    /// The default is the project's first trusted ref that has test results, or else the ref of the
+    /// latest run.
     #[arg(long = "ref", value_name = "REF", conflicts_with = "run")]
     git_ref: Option<String>,
     #[command(flatten)]
@@ -108,19 +116,21 @@ pub(crate) async fn search(
             (left, request.page_token) =
                 (left.saturating_sub(found.hits.len()), found.next_page_token);
             if left == 0 || request.page_token.is_empty() {
-                const LOST: &str = "some logs are lost from the store, and were not searched";
+                const LOST: &str = "some logs are no longer stored and were not searched";
                 if lost && left == limit as usize {
                     return Err(anyhow::anyhow!(
-                        "{LOST}; no line of the others has these whole words\n  hint: a full store drops the oldest; --since leaves older runs out"
+                        "{LOST}; the remaining logs have no matching lines\n  \
+                         hint: the oldest logs are deleted when storage is full; pass --since to \
+                         skip older runs"
                     )
                     .into());
                 } else if lost {
                     tell_line!("warning: {LOST}");
                 }
                 if left == limit as usize {
-                    eprintln!("no line has these whole words");
+                    eprintln!("no matching lines (the search matches whole words only)");
                 } else if !request.page_token.is_empty() {
-                    eprintln!("there may be more: --limit");
+                    eprintln!("there may be more matches; raise --limit to see them");
                 }
                 return Ok(if left < limit as usize { Ended::Success } else { Ended::RunFailed });
             }
@@ -151,20 +161,20 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
         );
     } else if it.runs == 0 {
         let apart = format!(
-            "\n  hint: of a run with --job or --matrix, or a cancelled one: `stead tests{at} RUN`"
+            "\n  hint: for a cancelled run, or a run with --job or --matrix, use `stead tests{at} RUN`"
         );
         return out::prose(format!(
-            "no tests: they are read from the JUnit files that jobs leave in their workspace{}",
+            "no test results found; jobs must leave JUnit XML files in their workspace{}",
             if run.is_none() { &apart } else { "" }
         ));
     }
     out::line(format_args!(
-        "{}{}: {} passed, {} failed; history of {} run(s), oldest first",
+        "{}{}: {} passed, {} failed; history of {}, oldest first",
         clean(&it.r#ref),
         last.map(|run| format!(" as of {run}")).unwrap_or_default(),
         it.passed,
         it.failures,
-        it.runs
+        count(it.runs.into(), "run")
     ))?;
     for (title, all) in [
         ("failed", &it.failed[..]),

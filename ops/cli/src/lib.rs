@@ -214,7 +214,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Agent(args) => match (args.verb, args.serve) {
                 (Some(verb), _) => Box::pin(fleet::run(verb)).await?,
                 (None, Some(serve)) => return Box::pin(agent::run(serve)).await,
-                (None, None) => return Err(Failure::usage("`stead agent` wants --data-dir")),
+                (None, None) => return Err(Failure::usage("`stead agent` requires --data-dir")),
             },
             Verb::Cache(args) => Box::pin(cache::run(args)).await?,
             Verb::Door(args) => return Box::pin(door::run(args)).await,

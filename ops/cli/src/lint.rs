@@ -75,7 +75,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
         LintFormat::Json => out::line(Value::from_iter(all.iter().map(as_json)))?,
         LintFormat::Sarif => out::line(to_sarif(&all))?,
     }
-    if is_good { Ok(Ended::Success) } else { Err(Failure::Printed("there are errors".into())) }
+    if is_good { Ok(Ended::Success) } else { Err(Failure::Printed("lint found errors".into())) }
 }
 
 fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
@@ -261,8 +261,8 @@ fn to_sarif(all: &[Diagnostic]) -> Value {
                 "name": "stead lint",
                 "version": env!("CARGO_PKG_VERSION"),
                 "rules": [
-                    rule("workflow-error", "The workflow does not run"),
-                    rule("workflow-warning", "The workflow runs, and could be better"),
+                    rule("workflow-error", "The workflow has an error and cannot run"),
+                    rule("workflow-warning", "The workflow can run but has a potential problem"),
                 ],
             }},
             "results": results.collect::<Vec<_>>(),

@@ -154,8 +154,9 @@ impl Farm {
     ) -> Result<Self, Failure> {
         // Jobs are told of it, and run elsewhere.
         let data_dir = &std::path::absolute(data_dir).map_err(anyhow::Error::from)?;
-        make_state(data_dir)
-            .with_context(|| format!("cannot make the state in `{}`", data_dir.display()))?;
+        make_state(data_dir).with_context(|| {
+            format!("cannot create the state directory `{}`", data_dir.display())
+        })?;
         // Without `..`, which patterns of paths know nothing of.
         let data_dir = &data_dir.canonicalize().map_err(anyhow::Error::from)?;
         let lock = lock(data_dir)?;
@@ -190,7 +191,10 @@ impl Farm {
         }
         let coordinator = Arc::new(started.map_err(|error| {
             let dir = data_dir.display();
-            anyhow::anyhow!("{error:#}\n  hint: if the state is damaged, remove `{dir}/coordinator`: earlier runs and the cache go with it")
+            anyhow::anyhow!(
+                "{error:#}\n  hint: if the state is corrupt, remove `{dir}/coordinator`; this \
+                 deletes earlier runs and the cache"
+            )
         })?);
         let mut serving = JoinSet::new();
         let (server, stop) = (coordinator.clone(), stop_serving.clone().cancelled_owned());
@@ -230,7 +234,8 @@ impl Farm {
     pub async fn end_earlier_runs(&self) -> Result<(), Failure> {
         let at = Coordinators::here(self.channel());
         for run in self.coordinator.open_runs() {
-            let cancel = |force| follow::cancel(&at, run, "its `stead run` was killed", force);
+            let cancel =
+                |force| follow::cancel(&at, run, "the `stead run` process was killed", force);
             // It may have ended since, and the state of an older version knows no force.
             if cancel(true).await.is_err() && self.coordinator.open_runs().contains(&run) {
                 cancel(false).await?;
@@ -285,9 +290,9 @@ impl Farm {
     /// [`Farm::stop`] says.
     pub async fn broken(&mut self) -> anyhow::Error {
         tokio::select! {
-            () = self.coordinator.failed() => anyhow::anyhow!("the run cannot go on"),
+            () = self.coordinator.failed() => anyhow::anyhow!("the run cannot continue"),
             Some(ended) = self.agent.join_next() => match ended {
-                Ok(Ok(())) => anyhow::anyhow!("the agent ended by itself"),
+                Ok(Ok(())) => anyhow::anyhow!("the agent stopped unexpectedly"),
                 Ok(Err(error)) => error.context("the agent failed"),
                 Err(error) => anyhow::Error::from(error).context("the agent failed"),
             },
@@ -306,7 +311,7 @@ impl Farm {
             let _ended = has_ended.clone().drop_guard();
             let agent = tokio::time::timeout(AGENT_STOP_MAX, join(&mut self.agent)).await;
             agent.unwrap_or_else(|_| {
-                tracing::debug!("the files of its jobs are left to the next agent");
+                tracing::debug!("timed out removing job files; the next agent will remove them");
                 self.agent.abort_all();
                 Ok(())
             })
@@ -320,7 +325,9 @@ impl Farm {
             let _ = std::fs::remove_file(socket(&self.data_dir));
             let coordinator = match Arc::try_unwrap(self.coordinator) {
                 Ok(coordinator) => coordinator.stop().await,
-                Err(_) => Err(anyhow::anyhow!("a listener still holds the coordinator")),
+                Err(_) => Err(anyhow::anyhow!(
+                    "cannot stop the coordinator: a listener is still using it"
+                )),
             };
             serving.and(coordinator)
         });
@@ -328,7 +335,7 @@ impl Farm {
             let (agent, coordinator) = tokio::join!(agent, coordinator);
             agent.and(coordinator)
         };
-        tokio::time::timeout(STOP_MAX, stop).await.context("stop within ten seconds")?
+        tokio::time::timeout(STOP_MAX, stop).await.context("shutdown timed out after 10s")?
     }
 }
 
@@ -363,7 +370,7 @@ async fn join(set: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Result<()> {
 /// `.gitignore` says. Those above it are as open as any: others may have something there.
 pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
     if data_dir.join(".git").exists() {
-        let why = "git would ignore all of that checkout: name a folder that is for nothing else";
+        let why = "it is the root of a Git repository; use a dedicated directory";
         return Err(std::io::Error::other(why));
     }
     if let Some(above) = data_dir.parent() {
@@ -384,12 +391,13 @@ pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(data_dir)?;
         data_dir.canonicalize()
     };
-    make().with_context(|| format!("cannot make `{}`", data_dir.display()))
+    make().with_context(|| format!("cannot create `{}`", data_dir.display()))
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the state in `{0}` is in use by process {1}\n  hint: wait until it ends, or give another --data-dir"
+    "the state directory `{0}` is in use by process {1}\n  \
+     hint: wait for that process to exit, or pass a different --data-dir"
 )]
 pub struct InUse(PathBuf, String);
 
@@ -414,7 +422,7 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
             Err(Failure::Farm(InUse(data_dir.to_owned(), holder.to_owned()).into()))
         }
         Err((_, errno)) => Err(Failure::Farm(
-            anyhow::Error::from(errno).context(format!("lock `{}`", path.display())),
+            anyhow::Error::from(errno).context(format!("cannot lock `{}`", path.display())),
         )),
     }
 }

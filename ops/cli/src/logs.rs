@@ -22,7 +22,7 @@ use crate::reach::{Reach, jobs, run_before};
 use crate::screen::Harmless;
 use crate::screen::render::{called, whence};
 use crate::services::Pipelines;
-use crate::text::clean;
+use crate::text::{clean, count};
 
 /// How often a run is looked at whose jobs have all ended, and that goes on.
 const PLAN_POLL: Duration = Duration::from_millis(250);
@@ -67,7 +67,7 @@ async fn print_run(
                 let to_come = to_come.ok().and_then(|it| it.into_iter().next()).ok_or(error)?;
                 if told.insert(to_come.state.clone()) && to_come.job_id == 0 {
                     let (name, why) = (clean(&to_come.name), clean(&to_come.state));
-                    out::tell(format!("note: no log of `{name}` can be read yet: {why}\n"));
+                    out::tell(format!("note: `{name}` has no log yet: {why}\n"));
                 }
                 if !args.follow {
                     return Ok(());
@@ -84,7 +84,9 @@ async fn print_run(
         let last = wanted.iter().map(|job| job.attempt).max().unwrap_or(0);
         if let Some(asked) = args.attempt.filter(|_| last > 0 && !wanted.iter().any(has_it)) {
             let of = named.map_or_else(|| id.to_string(), |it| format!("`{}`", clean(it)));
-            return Err(Failure::usage(format!("{of} has no attempt {asked}; the last is {last}")));
+            return Err(Failure::usage(format!(
+                "{of} has no attempt {asked}; the latest attempt is {last}"
+            )));
         }
         // A retry may have skipped one that ran before.
         let has_run = |job: &&v1::Job| {
@@ -98,7 +100,8 @@ async fn print_run(
         {
             let (name, attempt) = (clean(&job.name), job.attempt);
             out::tell(format!(
-                "note: `{name}` was skipped in the retry; `--attempt {attempt}` has its log from before\n"
+                "note: `{name}` was skipped in the retry; for its earlier log, pass \
+                 `--attempt {attempt}`\n"
             ));
             return Ok(());
         }
@@ -107,7 +110,11 @@ async fn print_run(
             .filter(|job| has_run(job) && has_it(job) && !printed.contains(&job.job_id))
             .partition(|job| may_grow && args.attempt.is_none() && !job.waiting.is_empty());
         if let Some(job) = waiting.first().filter(|job| told.insert(job.name.clone())) {
-            out::tell(format!("note: `{}` waits: {}\n", clean(&job.name), clean(&job.waiting)));
+            out::tell(format!(
+                "note: `{}` is waiting: {}\n",
+                clean(&job.name),
+                clean(&job.waiting)
+            ));
         }
         let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
         // Who calls a workflow gets more jobs as those of it end.
@@ -137,15 +144,15 @@ async fn print_run(
         }
         if !may_grow && printed.is_empty() {
             let arguments = &reach.arguments;
-            let what = if named.is_some() { "it has no log" } else { "no job has a log" };
+            let what = if named.is_some() { "the job has no log" } else { "the run has no logs" };
             out::tell(format!(
-                "note: {what}: no step has run; `stead explain{arguments} {id}` says why\n"
+                "note: {what} because no step has run; see `stead explain{arguments} {id}`\n"
             ));
         } else if !may_grow && !out::has_answered() && !lost.get() {
             // A new leader has only what was sent to it: the rest comes with the result.
             out::tell(match new.iter().all(|job| args.follow || is_done(job)) {
                 true => "note: the log is empty\n",
-                false => "note: nothing of the log is here yet; `--follow` waits for it\n",
+                false => "note: no log output is available yet; pass `--follow` to wait for it\n",
             });
         }
         if !may_grow {
@@ -179,7 +186,7 @@ async fn print_job(
     if job.started_ms == 0 && job.attempt > 0 && args.attempt.is_none() && !args.follow {
         let (name, attempt) = (clean(&job.name), job.attempt);
         out::tell(format!(
-            "note: `{name}` has not run since the retry; this is attempt {attempt}\n"
+            "note: `{name}` has not run since the retry; showing attempt {attempt}\n"
         ));
     }
     let result = match args.attempt.is_none() && !job.result_digest.is_empty() {
@@ -202,7 +209,8 @@ async fn print_job(
     let is_whole = !result.steps.is_empty();
     if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
         let steps = result.steps.iter().filter(|step| step.index < STAGES_FROM).count();
-        out::tell(format!("note: `{}` has no step {step}, it has {steps}\n", log.job));
+        let steps = count(steps as u64, "step");
+        out::tell(format!("note: step {step} not found; `{}` has {steps}\n", log.job));
     }
     let mut place = Place::default();
     if of.stream.is_none() {
@@ -297,7 +305,7 @@ impl Log<'_> {
         if self.attempt.replace(chunk.attempt).is_some_and(|before| before != chunk.attempt) {
             self.current = None;
             self.end_line()?;
-            eprintln!("{}: the job begins again, as attempt {}", self.job, chunk.attempt);
+            eprintln!("{}: the job restarted as attempt {}", self.job, chunk.attempt);
         }
         if self.has_headings && self.current != Some(chunk.stream) {
             self.current = Some(chunk.stream);

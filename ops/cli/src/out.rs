@@ -53,9 +53,7 @@ pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => {
-            Err(error).context("cannot write the answer to stdout").map_err(Failure::Farm)
-        }
+        Err(error) => Err(error).context("cannot write to stdout").map_err(Failure::Farm),
     }
 }
 

@@ -34,7 +34,7 @@ fn pair(flag: &str, text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(Failure::usage(format!(
-            "`--{flag} {}` has no {}\n  hint: write --{flag} KEY=VALUE",
+            "`--{flag} {}` has no {}\n  hint: use --{flag} KEY=VALUE",
             crate::text::clean(text),
             if text.starts_with('=') { "key" } else { "value" }
         ))),
@@ -54,7 +54,7 @@ pub fn secrets(
 ) -> Result<HashMap<String, String>, Failure> {
     last_of_each(texts.iter().map(|text| match text.split_once('=') {
         Some(("", _)) => {
-            Err(Failure::usage("`--secret` has no name\n  hint: write --secret KEY=VALUE"))
+            Err(Failure::usage("`--secret` has no name\n  hint: use --secret KEY=VALUE"))
         }
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => {
@@ -65,8 +65,8 @@ pub fn secrets(
                 let is_name = is_name || text.bytes().all(|it| matches!(it, b'a'..=b'z' | b'_'));
                 let text = if is_name { text } else { "NAME" };
                 Failure::usage(format!(
-                    "`--secret {text}` has no value, and no variable of that name has one\n  \
-                         hint: write --secret {text}=VALUE, or set {text}"
+                    "`--secret {text}` has no value, and the environment variable is not set\n  \
+                         hint: use --secret {text}=VALUE, or export {text}"
                 ))
             })?;
             Ok((text.clone(), value))

@@ -50,7 +50,8 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
         _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
         [] if broken.is_some() => Ok(broken),
         [] if are_apart => Err(Failure::usage(
-            "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
+            "the selected jobs belong to different workflows\n  \
+             hint: start a separate run for each workflow",
         )),
         // Else it would be asked which pipeline is meant, and none is; or only one would be looked through.
         [] if lack.len() > 1 || find::pipeline(None, None, &here).is_err() && !lack.is_empty() => {
@@ -61,11 +62,11 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
             if hint.is_none() && find::pipeline(None, None, &here).is_ok() {
                 return Ok(None);
             }
-            let hint = hint
-                .as_deref()
-                .unwrap_or("say its id, not its name; `stead lint` tells of files with errors");
+            let hint = hint.as_deref().unwrap_or(
+                "use the job's ID, not its name; run `stead lint` to check for invalid workflows",
+            );
             Err(Failure::usage(format!(
-                "no pipeline has a job `{}`\n  hint: {}",
+                "job `{}` not found in any workflow\n  hint: {}",
                 clean(key),
                 clean(hint)
             )))
@@ -73,8 +74,8 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
         [] => Ok(None),
         [one] => Ok(Some(one.file.clone())),
         _ => Err(Failure::usage(format!(
-            "several pipelines {}: {}\n  hint: name one of them",
-            if jobs.is_empty() { "run on that event" } else { "have that job" },
+            "multiple workflows {}: {}\n  hint: pass one of them as an argument",
+            if jobs.is_empty() { "run on this event" } else { "have this job" },
             names(&have)
         ))),
     }

@@ -64,7 +64,8 @@ pub fn event_name(
         true if has(CALL) && !has(DISPATCH) => {
             if args.pipeline.is_none() && !args.jobs.is_empty() && args.inputs.is_empty() {
                 out::tell(
-                    "note: it runs without a caller, so its inputs have their defaults; `--job CALLER` gives it a caller's\n",
+                    "note: running the reusable workflow on its own, with default inputs; to use \
+                     the inputs of a calling job, pass that job to `--job`\n",
                 );
             }
             CALL
@@ -77,7 +78,9 @@ pub fn event_name(
             let rank = |it: &&Trigger| MADE_UP.iter().position(|name| *name == it.event);
             let first = on.iter().min_by_key(|it| (asks(it), rank(it).unwrap_or(usize::MAX)));
             let name = first.map_or("push", |it| &it.event);
-            out::tell(format!("note: it does not run on `push`, so `{name}` is played\n"));
+            out::tell(format!(
+                "note: the workflow does not run on `push`; simulating `{name}` instead\n"
+            ));
             name
         }
         false => "push",
@@ -91,14 +94,15 @@ pub fn event_name(
         let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH), ("action", "NAME")]);
         if let Some((key, kind)) = kinds.find(|(key, _)| payload.get(key).is_some()) {
             return Err(Failure::usage(format!(
-                "the payload has `{key}`, which that of a push has not\n  hint: say its event, as by --event {kind}"
+                "the event payload has the field `{key}`, which a `push` payload does not have\n  \
+                 hint: specify the event with `--event {kind}`"
             )));
         }
     }
     if name.is_empty() || name.contains(|c: char| !(c.is_ascii_lowercase() || c == '_')) {
         return Err(Failure::usage(format!(
-            "`{name}` is no event: write its name, as `push`, and its payload's file after \
-             --event-payload"
+            "invalid event name `{name}`\n  \
+             hint: --event expects a name such as `push`; pass a payload file with --event-payload"
         )));
     }
     if let Some(form) = on.iter().find(|it| event.is_played && name == DISPATCH && it.event == name)
@@ -223,7 +227,8 @@ impl Known {
         let Some((target, commit)) = named.flatten().filter(|it| takes(it)).find_map(commit_of)
         else {
             return Some(format!(
-                "its base is `{default}`, which the filter leaves out: --event-payload may name another"
+                "the pull request's base branch is `{default}`, which the workflow's branch filter \
+                 excludes; set a different base with --event-payload"
             ));
         };
         (self.target, self.base) = (Some(target), Some(commit));
@@ -403,12 +408,12 @@ pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
     match name {
         _ if ref_of(name, &request.event_payload).is_some() => None,
         "release" if !request.r#ref.starts_with("refs/tags/") => {
-            Some("the release has no tag: say `--ref refs/tags/NAME`".to_owned())
+            Some("the `release` event has no tag; pass `--ref refs/tags/NAME`".to_owned())
         }
         _ if has_payload || MADE_UP.contains(&name) || !steading_pipeline::is_event(name) => None,
-        _ => {
-            Some(format!("`github.event` says nothing of the `{name}`: that takes --event-payload"))
-        }
+        _ => Some(format!(
+            "`github.event` has no details of the `{name}` event; pass them with --event-payload"
+        )),
     }
 }
 

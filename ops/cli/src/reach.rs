@@ -65,7 +65,8 @@ impl Reach {
             {
                 let dir = quoted_path(state.strip_prefix(&here).unwrap_or(&state));
                 crate::out::tell(format!(
-                    "note: asks the farm that the environment names; for the last `stead run` say `--data-dir {dir}`\n"
+                    "note: using the farm from your environment variables; for local runs, pass \
+                     `--data-dir {dir}`\n"
                 ));
             }
             return Ok(farm.into());
@@ -80,7 +81,8 @@ impl Reach {
                         let last = states_above(&here).find_map(|it| last_submitted_to(&it));
                         if let Some(other) = last.filter(|name| !is_one_farm(name, &farm.name)) {
                             crate::out::tell(format!(
-                                "note: asks the farm of your login; the last run was submitted to {}: for that say `--context` or `--coordinator`\n",
+                                "note: using the farm that you logged in to; the latest run was \
+                                 submitted to {}, which needs `--context` or `--coordinator`\n",
                                 clean(&other)
                             ));
                         }
@@ -92,13 +94,16 @@ impl Reach {
                     };
                     if let Some(state) = states_above(&here).find(is_closed) {
                         return Err(Failure::usage(format!(
-                            "cannot read `{}`: permission denied\n  hint: ask as the user who said `stead run`",
+                            "cannot read `{}`: permission denied\n  \
+                             hint: run this command as the user who ran `stead run`",
                             state.display()
                         )));
                     }
                     return Err(Failure::usage(format!(
-                        "no {0} in `{1}` or above it\n  hint: `stead run` makes it; or name the farm with --coordinator \
-                         or STEADING_COORDINATOR, or the state of `stead run DIR` with --data-dir DIR/{0}",
+                        "no local runs found: there is no {0} in `{1}` or its parents\n  \
+                         hint: start a run with `stead run`, select a farm with --coordinator or \
+                         STEADING_COORDINATOR, or select another directory's runs with \
+                         --data-dir DIR/{0}",
                         STATE,
                         here.display()
                     )));
@@ -113,13 +118,16 @@ impl Reach {
                     if !guesses && state.join("coordinator").is_dir() {
                         let login = context::default_path().unwrap_or_default();
                         return Err(Failure::usage(format!(
-                            "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
-                             hint: say --data-dir {dir}, or --context {}",
+                            "ambiguous run: this directory has both local runs and farm runs, whose \
+                             IDs overlap; nothing was changed\n  \
+                             hint: pass --data-dir {dir} for a local run, or --context {} for \
+                             the farm",
                             quoted_path(&login)
                         )));
                     }
                     crate::out::tell(format!(
-                        "note: asks the farm, to which this was submitted last; for `stead run` say `--data-dir {dir}`\n"
+                        "note: using the farm, because the latest run was submitted there; for \
+                         local runs, pass `--data-dir {dir}`\n"
                     ));
                     return Ok(farm.into());
                 }
@@ -130,11 +138,13 @@ impl Reach {
                 {
                     let say = farm.arguments.trim_start();
                     crate::out::tell(format!(
-                        "note: asks the state of `stead run`, which was used last; for the farm say `{say}`\n"
+                        "note: using local runs, because the latest run was local; for the farm, \
+                         pass `{say}`\n"
                     ));
                 } else if let Some(name) = last_submitted_to(&state) {
                     crate::out::tell(format!(
-                        "note: asks the state of `stead run`; the last one was submitted to {}: for that say `--context` or `--coordinator`\n",
+                        "note: using local runs; the latest run was submitted to {}, which needs \
+                         `--context` or `--coordinator`\n",
                         clean(&name)
                     ));
                 }
@@ -146,7 +156,7 @@ impl Reach {
         // A farm may have a folder of that name, too, and its runs must go on.
         if !state.join("coordinator").is_dir() || !state.join(local::LOCK).exists() {
             return Err(Failure::usage(format!(
-                "`{}` is no state of `stead run`",
+                "`{}` is not a state directory of `stead run`",
                 state.display()
             )));
         }
@@ -215,7 +225,7 @@ impl Reach {
         let run = self.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::get_run);
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
-                "{id} is not known here\n  hint: `stead runs{}` lists the runs that are kept{}",
+                "{id} not found\n  hint: list the retained runs with `stead runs{}`{}",
                 self.arguments,
                 self.elsewhere().unwrap_or_default()
             )),
@@ -228,7 +238,7 @@ impl Reach {
         let state = state_above(&std::env::current_dir().ok()?)?;
         let is_other = self.farm.is_none() && !local::socket(&state).exists();
         let dir = quoted_path(&state);
-        is_other.then(|| format!("; for those of `stead run` say `--data-dir {dir}`"))
+        is_other.then(|| format!("; for local runs, pass `--data-dir {dir}`"))
     }
 
     /// What a job left; none while it runs, and where that cannot be had any more.
@@ -255,7 +265,7 @@ impl Reach {
             }
             got => got,
         };
-        let bytes = got.context("cannot read what a job left")?;
+        let bytes = got.context("cannot read the job's result")?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
@@ -306,7 +316,8 @@ impl Reach {
 pub fn run_id(text: &str) -> Result<RunId, Failure> {
     text.parse().map_err(|_| {
         Failure::usage(format!(
-            "`{text}` is no run\n  hint: write run-7, or 7; `stead runs` lists them"
+            "invalid run ID `{text}`\n  \
+             hint: use an ID such as run-7 or 7; list runs with `stead runs`"
         ))
     })
 }
@@ -342,7 +353,9 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     let found = meant(named, &all, run.conclusion() == v1::Conclusion::Unspecified);
     if found.is_empty() {
         let names = Vec::from_iter(run.jobs.iter().map(|job| clean(&job.name))).join(", ");
-        return Err(Failure::usage(format!("the run has no job `{named}`; it has: {names}")));
+        return Err(Failure::usage(format!(
+            "job `{named}` not found; the run's jobs are: {names}"
+        )));
     }
     Ok(found.into_iter().map(|at| &run.jobs[at]).collect())
 }
@@ -384,7 +397,7 @@ mod tests {
         check(None, "1 2 3 4");
         for lacking in ["cal", "job-9"] {
             let has = "build, test (a), test (b), call (x) / t";
-            check(Some(lacking), &format!("the run has no job `{lacking}`; it has: {has}"));
+            check(Some(lacking), &format!("job `{lacking}` not found; the run's jobs are: {has}"));
         }
     }
 

@@ -20,13 +20,16 @@ pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     if reach.coordinators.is_of_local_run() {
         // Its agent would give the jobs what that run was allowed: environments, `sudo`, the person's home.
         return Err(Failure::usage(
-            "a `stead run` goes on here, and only the last one can be retried\n  hint: wait for its end; make an earlier one anew by `stead run`",
+            "cannot retry while a `stead run` is in progress here\n  \
+             hint: wait for it to finish; only the latest local run can be retried, so use \
+             `stead run` to repeat an earlier one",
         ));
     }
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
     if id.is_none() && state.is_none() {
         return Err(Failure::usage(format!(
-            "say which run: on a farm the newest may be somebody else's\n  hint: `stead runs{arguments}` lists them"
+            "a run ID is required, because the farm's latest run may not be yours\n  \
+             hint: list runs with `stead runs{arguments}`"
         )));
     }
     let id = reach
@@ -45,7 +48,9 @@ pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     }
     match args.json {
         true => out::line(going(id, &arguments, &["watch", "cancel"]))?,
-        false => out::line(format_args!("{id} goes on; `stead watch {id}{arguments}` follows it"))?,
+        false => {
+            out::line(format_args!("retrying {id}; follow it with `stead watch {id}{arguments}`"))?
+        }
     }
     Ok(Ended::Success)
 }

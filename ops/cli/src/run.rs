@@ -38,7 +38,7 @@ const ABANDON_MAX: Duration = Duration::from_secs(1);
 /// which kept the part here, and not in the submission, is not read: all of its pipeline would run.
 const LAST_RUN: &str = "last-run.json";
 
-const SAY_A_TAG: &str = "  hint: say `--ref refs/tags/NAME`, or check a tag out";
+const SAY_A_TAG: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
 
 /// Runs the pipeline with a whole farm inside this process.
 ///
@@ -79,8 +79,9 @@ pub(crate) async fn again(
     let last = serde_json::from_slice::<(u64, args::Host, Option<PathBuf>)>(&last).ok();
     let Some((_, host, artifacts)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
-            "only the last `stead run` here can go on, and {id} is not that, or is of an earlier version\n  \
-             hint: run the pipeline again; cached steps are not executed again"
+            "cannot retry {id}: it is not the latest local run, or an older version of `stead` \
+             started it\n  \
+             hint: start a new run with `stead run`, which reuses cached steps"
         )));
     };
     let mut signals = Signals::catch()?.with_hangup()?;
@@ -94,7 +95,7 @@ pub(crate) async fn again(
         let json = args.json;
         let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
         screen.prose(&format!(
-            "{id} goes on with the files that it had; `stead run` takes them anew"
+            "retrying {id} with its original files; to pick up your changes, use `stead run`"
         ));
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json, asked };
@@ -135,7 +136,9 @@ pub(crate) async fn retry(
             more => format!(" and {more} more"),
         };
         let names = clean(&names);
-        crate::out::tell(format!("note: had succeeded, and may run again: `{names}`{more}\n"));
+        crate::out::tell(format!(
+            "note: jobs that already succeeded may run again: `{names}`{more}\n"
+        ));
     }
     Ok(())
 }
@@ -208,7 +211,7 @@ fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<
         }
         (Ok(ended), Err(error)) => {
             // What the run came to is on the disk already.
-            tell_line!("warning: the run is over, but the farm did not stop well: {error:#}");
+            tell_line!("warning: the run finished, but shutdown failed: {error:#}");
             Ok(ended)
         }
         (outcome, _) => outcome,
@@ -250,21 +253,24 @@ async fn on_farm(
     let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
     if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {
         // Its steps take the branch's name for a version.
-        tell_line!("warning: it runs, though {}\n{hint}", clean(&why.to_string()));
+        tell_line!(
+            "warning: running the workflow although this event would not trigger it: {}\n{hint}",
+            clean(&why.to_string())
+        );
     }
     if let Some(why) = why_not.filter(|_| heeds_filters) {
         if !steading_pipeline::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
             let said = &request.event_name;
             return Err(Failure::usage(format!(
-                "`{said}` is no event; the pipeline runs on `{events}`"
+                "unknown event `{said}`; the workflow runs on `{events}`"
             )));
         }
-        tell_line!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
+        tell_line!("{} was not triggered: {}", clean(&request.file), clean(&why.to_string()));
         if let Some(hint) = for_a_tag {
             eprintln!("{hint}");
         } else if let Some(others) = others() {
-            tell_line!("  hint: it would start {others}; name one to run it");
+            tell_line!("  hint: this event triggers {others}; run one with `stead run FILE`");
         }
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
@@ -278,7 +284,7 @@ async fn on_farm(
         && is_all_meant
         && let Some(others) = others()
     {
-        tell_line!("note: it would also start {others}; name one to run it");
+        tell_line!("note: this event also triggers {others}; run one with `stead run FILE`");
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
     // Without it, `stead retry` says to run the pipeline again.
@@ -315,7 +321,8 @@ async fn to_its_end(
         error = farm.broken() => return Err(Failure::Farm(error)),
     };
     match over.abandoned {
-        true => screen.line("left at once; the next run here ends what this one left"),
+        true => screen
+            .line("exiting without waiting for the jobs; the next `stead run` here will clean up"),
         false => {
             fetch_and_conclude((&coordinators, &blobs), artifacts, (screen, &mut over), started)
                 .await?
@@ -325,7 +332,7 @@ async fn to_its_end(
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
             screen.line(format!(
-                "for a shell in the workspace of `{}`: {}",
+                "to open a shell in the workspace of `{}`, run: {}",
                 clean(&job.name),
                 way_in.display()
             ));
@@ -338,8 +345,8 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
     let name = request.r#ref.strip_prefix("refs/heads/").unwrap_or(&request.r#ref);
     let sha = request.sha.get(..8).unwrap_or(&request.sha);
     let at = if sha.is_empty() { String::new() } else { format!(" at {}@{sha}", clean(name)) };
-    let dirty = if request.dirty && !sha.is_empty() { " with changes" } else { "" };
-    format!("{id}: {} on {}{at}{dirty}", clean(&request.file), source.display())
+    let dirty = if request.dirty && !sha.is_empty() { " with local changes" } else { "" };
+    format!("{id}: {} in {}{at}{dirty}", clean(&request.file), source.display())
 }
 
 /// What commands about the run end with, given from where this one was.
@@ -385,9 +392,9 @@ mod tests {
         let source = Path::new("/src");
         assert_eq!(
             heading(id, &request, source),
-            "run-3: ci.yml on /src at main@01234567 with changes"
+            "run-3: ci.yml in /src at main@01234567 with local changes"
         );
         request.sha.clear();
-        assert_eq!(heading(id, &request, source), "run-3: ci.yml on /src");
+        assert_eq!(heading(id, &request, source), "run-3: ci.yml in /src");
     }
 }

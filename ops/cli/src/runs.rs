@@ -23,7 +23,7 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
         if !project.is_empty() {
             let name = clean(&project);
             out::tell(format!(
-                "note: of the project `{name}`; `--project ''` lists those of all\n"
+                "note: showing project `{name}`; for all projects, pass `--project ''`\n"
             ));
         }
         project
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
             out::line(as_json(run, &arguments, may_go_on))
         })
     } else if runs.is_empty() {
-        let of = if project.is_empty() { "" } else { " of this project" };
+        let of = if project.is_empty() { "" } else { " in this project" };
         out::line(format_args!("no runs{of} yet"))
     } else {
         out::print(as_table(&runs))
@@ -95,13 +95,13 @@ pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<Run
     let of = if project.is_empty() {
         String::new()
     } else {
-        format!(" of the project `{}`", clean(&project))
+        format!(" in project `{}`", clean(&project))
     };
     let run = list(reach, &project, 1).await?.pop();
-    let run = run.ok_or_else(|| Failure::usage(format!("there is no run{of} yet")))?;
+    let run = run.ok_or_else(|| Failure::usage(format!("there are no runs{of} yet")))?;
     let id = RunId::from_counter(run.run_id);
-    let on = if reach.is_local() { "" } else { " of the farm" };
-    out::tell(format!("note: the newest{of} is {id}{on}\n"));
+    let on = if reach.is_local() { "" } else { " on the farm" };
+    out::tell(format!("note: using {id}, the latest run{of}{on}\n"));
     Ok(id)
 }
 
@@ -133,13 +133,13 @@ fn as_table(runs: &[v1::Run]) -> String {
         "RUN",
         "STATE",
         "PROJECT",
-        "PIPELINE",
+        "WORKFLOW",
         "EVENT",
         "REF",
-        "BY",
+        "STARTED BY",
         "TRUST",
         "CREATED (UTC)",
-        "TOOK",
+        "DURATION",
         "LINK",
         "TITLE",
     ])];
@@ -152,7 +152,7 @@ fn as_table(runs: &[v1::Run]) -> String {
             &RunId::from_counter(run.run_id).to_string(),
             if run.waiting { "waiting" } else { state(run) },
             if has_projects { &run.project } else { "" },
-            &if run.part.is_empty() { name.to_owned() } else { format!("{name} (part)") },
+            &if run.part.is_empty() { name.to_owned() } else { format!("{name} (partial)") },
             &run.event_name,
             run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
             &run.principal,
@@ -168,14 +168,14 @@ fn as_table(runs: &[v1::Run]) -> String {
         let at = rows[0].iter().position(|it| it == head).unwrap_or_default();
         rows[1..].iter().all(|row| row[at] == rows[1][at] && !row[at].starts_with("foreign"))
     };
-    let mut spare = Vec::from_iter(["BY", "TRUST", "EVENT"].into_iter().filter(is_dull));
+    let mut spare = Vec::from_iter(["STARTED BY", "TRUST", "EVENT"].into_iter().filter(is_dull));
     spare.extend([
         "TITLE",
         "EVENT",
         "CREATED (UTC)",
-        "TOOK",
+        "DURATION",
         "REF",
-        "BY",
+        "STARTED BY",
         "PROJECT",
         "TRUST",
         "LINK",
@@ -235,7 +235,7 @@ mod tests {
         let running = v1::Run { run_id: 8, conclusion: 0, finished_ms: 0, ..run.clone() };
         assert_eq!(
             as_table(&[running, run.clone()]),
-            "RUN    STATE    PIPELINE  EVENT  REF   CREATED (UTC)        TOOK\n\
+            "RUN    STATE    WORKFLOW  EVENT  REF   CREATED (UTC)        DURATION\n\
              run-8  running  ci        push   main  2000-02-29 00:00:00  -\n\
              run-7  failure  ci        push   main  2000-02-29 00:00:00  1.5s\n"
         );

@@ -149,7 +149,8 @@ pub fn prepare(
         && let Some(host) = remote::other_forge(&request.repository_url)
     {
         out::tell(format!(
-            "warning: `origin` is at {}, but actions of others take GITHUB_TOKEN to github.com\n",
+            "warning: the remote `origin` is on {}, but third-party actions send GITHUB_TOKEN to \
+             github.com\n",
             clean(host)
         ));
     }
@@ -209,10 +210,12 @@ fn tell_of_variables(request: &v1::SubmitRequest) {
         ("GITHUB_REF_NAME", "`--ref`"),
         ("GITHUB_SHA", "`--sha`"),
         ("GITHUB_EVENT_NAME", "`--event`"),
-        ("GITHUB_REPOSITORY", "the remote of its git"),
+        ("GITHUB_REPOSITORY", "the Git remote"),
     ] {
         if request.env.contains_key(name) {
-            out::tell(format!("note: `--env` does not change {name}, which goes by {instead}\n"));
+            out::tell(format!(
+                "note: `--env` cannot override {name}, which is set from {instead}\n"
+            ));
         }
     }
 }
@@ -222,13 +225,16 @@ fn tell_of_doubts(said: &str, source: &Path) {
     // As Jenkins has it in GIT_BRANCH.
     if let Some(branch) = said.strip_prefix("origin/") {
         out::tell(format!(
-            "note: `{said}` is taken for a branch's whole name; that of the remote is `--ref {branch}`\n"
+            "note: treating `{said}` as a literal branch name; for the remote's branch, pass \
+             `--ref {branch}`\n"
         ));
     }
     let tag = format!("refs/tags/{said}");
     if !said.starts_with("refs/") && played::git(source, &["show-ref", "--verify", &tag]).is_some()
     {
-        out::tell(format!("note: `{said}` is taken for a branch; the tag is `--ref {tag}`\n"));
+        out::tell(format!(
+            "note: treating `{said}` as a branch; for the tag, pass `--ref {tag}`\n"
+        ));
     }
 }
 
@@ -271,12 +277,13 @@ impl Prepared {
         request.repository_digest =
             source.repository.map(|digest| digest.to_string()).unwrap_or_default();
         if let Some(why) = &source.without {
-            tell_line!("warning: jobs get no `.git`: {}", clean(why));
+            tell_line!("warning: jobs will have no `.git` directory: {}", clean(why));
         }
         if source.left_out > 0 {
             let files = count(source.left_out as u64, "file");
             out::tell(format!(
-                "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
+                "warning: this is a sparse checkout, so jobs will be missing {files}; run \
+                 `git sparse-checkout disable` to include all files\n"
             ));
         }
         let known = self.known.join().unwrap_or_default();
@@ -286,7 +293,7 @@ impl Prepared {
                 request.r#ref = known.detached_ref();
                 let git_ref = clean(&request.r#ref);
                 out::tell(format!(
-                    "note: no branch is checked out: the run is of {git_ref}, unless `--ref` names another\n"
+                    "note: HEAD is detached, so the run uses {git_ref}; pass `--ref` to change it\n"
                 ));
             }
         }
@@ -318,7 +325,8 @@ fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Pat
         }
         if known.is_in_base(source, &request.sha) {
             out::tell(
-                "note: this commit is on the base branch already, so the pull request has no changes for checks to look at\n",
+                "note: this commit is already on the base branch, so the simulated pull request \
+                 has no changes to check\n",
             );
         }
     }
@@ -345,10 +353,10 @@ fn not_taken(dir: &Path, error: SourceError) -> Failure {
         ),
         _ => false,
     };
-    let error =
-        anyhow::Error::from(error).context(format!("cannot take the source `{}`", dir.display()));
+    let error = anyhow::Error::from(error)
+        .context(format!("cannot snapshot the source directory `{}`", dir.display()));
     if is_closed {
-        let hint = "make it readable, or name it in `.gitignore` if git does not track it";
+        let hint = "make the file readable, or add it to `.gitignore` if Git does not track it";
         return Failure::usage(format!("{error:#}\n  hint: {hint}"));
     }
     if theirs { Failure::Usage(error) } else { Failure::Farm(error) }
@@ -375,7 +383,7 @@ pub(crate) async fn submit(
         Err(status) if status.code() == tonic::Code::InvalidArgument => {
             Err(refused(status.message()))
         }
-        Err(status) => Err(failure("submit the pipeline", status)),
+        Err(status) => Err(failure("submit the workflow", status)),
     }
 }
 
@@ -390,18 +398,19 @@ fn refused(message: &str) -> Failure {
 
 fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
-    let bytes = std::fs::read(path)
-        .map_err(|error| Failure::usage(format!("cannot read the event `{shown}`: {error}")))?;
+    let bytes = std::fs::read(path).map_err(|error| {
+        Failure::usage(format!("cannot read the event payload `{shown}`: {error}"))
+    })?;
     if bytes.len() > limits::EVENT_BYTES_MAX {
         return Err(Failure::usage(format!(
-            "the event `{shown}` has {} bytes, and may have {}",
+            "the event payload `{shown}` is too large: {} bytes, limit {}",
             bytes.len(),
             limits::EVENT_BYTES_MAX
         )));
     }
     // As PowerShell writes it.
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    json_object(&format!("the event `{shown}`"), bytes).map(|_| bytes.to_vec())
+    json_object(&format!("the event payload `{shown}`"), bytes).map(|_| bytes.to_vec())
 }
 
 fn actor() -> String {

@@ -37,10 +37,11 @@ const LEAVE_MAX: Duration = Duration::from_secs(10);
 /// How long a farm may take without a word about it.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-const UNANSWERED: &str = "the farm has not answered yet: it may have no leader, or its object store may \
-    be away (`stead cluster status`, and the coordinators' logs)";
-const UNREAD: &str = "still reading the source";
-const UNSENT: &str = "still sending the source; if it is small, the farm is busy with other transfers, or its object store is away (`stead status`)";
+const UNANSWERED: &str = "still waiting for the farm: it may have no leader, or its object store \
+    may be unavailable; check `stead cluster status` and the coordinator logs";
+const UNREAD: &str = "still reading the source directory";
+const UNSENT: &str = "still uploading the source; if it is small, the farm is busy with other \
+    transfers or its object store is unavailable; check `stead status`";
 
 /// What the client keeps of trees that it has taken, bytes: so that the next submission
 /// of the same tree reads only what changed.
@@ -72,7 +73,10 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());
-        tell_line!("warning: {file} runs because it is submitted, though {}", clean(&why));
+        tell_line!(
+            "warning: submitting {file} although this event would not trigger it: {}",
+            clean(&why)
+        );
     }
     let trust_max = match args.trust {
         None => v1::Trust::Unspecified,
@@ -87,7 +91,10 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let id = tokio::select! {
         id = &mut submitted => id?,
         () = signals.next() => {
-            tell_line!("the run is cancelled once the farm has answered; once more to leave at once");
+            tell_line!(
+                "waiting for the farm to respond before cancelling the run; \
+                 press Ctrl-C again to exit now"
+            );
             let left = async {
                 tokio::select! {
                     () = signals.next() => (),
@@ -96,7 +103,7 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
             };
             tokio::select! {
                 id = &mut submitted => follow::cancel(coordinators, id?, "interrupted", false).await?,
-                () = left => eprintln!("left: the farm did not answer, and may have taken the run"),
+                () = left => eprintln!("the farm did not respond; the run may have started"),
             }
             return Ok(Ended::Interrupted);
         }
@@ -173,9 +180,9 @@ async fn upload(
             Err(BlobsError::Remote(status))
                 if status.code() == tonic::Code::Unavailable || is_hopeless(&status) =>
             {
-                return Err(failure("bring the source to the farm", *status));
+                return Err(failure("upload the source to the farm", *status));
             }
-            uploaded => uploaded.context("cannot bring the source to the farm")?,
+            uploaded => uploaded.context("cannot upload the source to the farm")?,
         };
     }
     Ok(taken)
@@ -195,7 +202,7 @@ impl Place {
         match Self::kept(&path) {
             Ok(lock) => Ok(Self::Kept { path, _lock: lock }),
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "the tree is taken afresh");
+                tracing::debug!(path = %path.display(), %error, "cannot use the upload cache");
                 Ok(Self::Passing(tempfile::tempdir()?))
             }
         }

@@ -39,13 +39,16 @@ pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
                 found.push((clean(&job.name).into_owned(), summary));
             }
             if found.is_empty() && unread.is_empty() {
-                out::tell("note: no job that has ended wrote to GITHUB_STEP_SUMMARY\n");
+                out::tell("note: no finished job wrote a summary to $GITHUB_STEP_SUMMARY\n");
             }
-            if !args.json { out::print(document(&found))?; }
+            if !args.json {
+                out::print(document(&found))?;
+            }
             match unread.first() {
                 None => Ok(()),
                 Some(first) => Err(Failure::Farm(anyhow::anyhow!(
-                    "the store has no result of {} any more (the first is {first}), so summaries may be lacking\n  hint: run the pipeline again",
+                    "summaries may be missing: the results of {} are no longer stored (first: \
+                     {first})\n  hint: run the workflow again",
                     count(unread.len() as u64, "job")
                 ))),
             }

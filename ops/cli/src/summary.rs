@@ -268,8 +268,12 @@ impl Summary {
         let steps = told(&[(executed, "executed"), (cached, "cached"), (skipped, "skipped")]);
         let (run, result, wall) =
             (self.run.as_deref().unwrap_or("no run"), self.result, duration(self.wall_ms));
-        let result = if result == UNKNOWN { "not ended" } else { result };
-        let mut text = format!("{run}: {result} in {wall}; jobs: {jobs}; steps: {steps}");
+        let result = if result == UNKNOWN {
+            "not finished after".to_owned()
+        } else {
+            format!("{result} in")
+        };
+        let mut text = format!("{run}: {result} {wall}; jobs: {jobs}; steps: {steps}");
         // Not within a count.
         for part in ["steps", "jobs"] {
             if text.lines().next().is_some_and(|line| line.len() > LINE_CHARS_MAX) {
@@ -367,7 +371,10 @@ mod tests {
     fn a_run_that_was_left_is_not_said_to_be_cancelled() {
         let run = v1::Run { run_id: 1, ..Default::default() };
         let left = Summary::new(&run, [v1::Job::default()].iter(), 40);
-        assert_eq!(left.text(), "run-1: not ended in 40ms; jobs: 1 unfinished; steps: none\n");
+        assert_eq!(
+            left.text(),
+            "run-1: not finished after 40ms; jobs: 1 unfinished; steps: none\n"
+        );
         let next = left.with(Left::default(), " run-1").next;
         assert_eq!(next, ["stead watch run-1", "stead cancel run-1"]);
     }

@@ -86,7 +86,7 @@ pub fn since_ms(text: &str) -> Result<u64, String> {
         .or_else(|| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S").ok())
         .or_else(|| NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0));
     time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok()).ok_or_else(|| {
-        "want how long ago (90m, 12h, 7d), or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
+        "expected a duration (90m, 12h, 7d) or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
     })
 }
 

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let Some(over) = over else { return Ok(Ended::Interrupted) };
     if over.interrupted && over.view.run().conclusion().to_model().is_none() {
         out::tell(format!(
-            "note: this leaves the run alone; to end it: stead cancel{}\n",
+            "note: stopped watching; to cancel the run: stead cancel{}\n",
             over.options.asked
         ));
     }
@@ -104,12 +104,12 @@ pub fn ms_since(started: Instant) -> u64 {
 fn conclude(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
     let Options { json, asked, .. } = &over.options;
     if let Some(all) = over.left.unfetched() {
-        screen.line(format!("{}: {}", count(all, "artifact"), get_artifacts(asked)));
+        screen.line(format!("download {}: {}", count(all, "artifact"), get_artifacts(asked)));
     }
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
     screen.prose(summary.text().trim_end());
     for command in summary.going_on(asked) {
-        screen.line(format!("  it may go on: {command}"));
+        screen.line(format!("  the run may still be in progress: {command}"));
     }
     if *json {
         out::line(summary.with(over.left.clone(), asked).json())?;

@@ -14,13 +14,16 @@ use crate::text::clean;
 
 #[derive(Args, Debug)]
 pub struct Web {
-    /// Where it leads: run-7, or a path of the page
+    /// Page to open after signing in: a run such as run-7, or a path such as /projects/web
     #[arg(value_name = "RUN|PATH")]
     pub to: Option<String>,
-    /// Print a token for programs instead: with `Authorization: Bearer TOKEN` and `?json` each address is JSON, for twelve hours
+    /// Print an API token instead of a link
+    ///
+    /// The token is valid for 12 hours. To get any page of the web UI as JSON, add `?json` to its
+    /// URL and send the header `Authorization: Bearer TOKEN`.
     #[arg(long, conflicts_with = "to")]
     pub token: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -40,10 +43,10 @@ pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(),
         return out::line(serde_json::json!({ "link": link, "token": token }));
     }
     if token {
-        eprintln!("this token is you at {} for twelve hours", clean(&invited.link));
+        eprintln!("this token authenticates as you at {} for 12 hours", clean(&invited.link));
         return out::line(clean(&invited.token));
     }
-    eprintln!("this link signs you in; it is good once, for five minutes");
+    eprintln!("this sign-in link works once and expires in five minutes");
     out::line(format_args!("{}{to}", clean(&invited.link)))
 }
 
@@ -79,5 +82,6 @@ pub(crate) async fn show_run(
 }
 
 async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse, Failure> {
-    farm.ask("make a link", &v1::InviteRequest { for_a_program }, VisitsClient::invite).await
+    farm.ask("create a sign-in link", &v1::InviteRequest { for_a_program }, VisitsClient::invite)
+        .await
 }

@@ -62,7 +62,7 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
                 }
             }
             // A coordinator that stops ends its streams before their time.
-            Err(tonic::Status::unavailable("the stream ended"))
+            Err(tonic::Status::unavailable("the coordinator closed the event stream"))
         };
         let Err(status) = passed.await else { return };
         if let Some(since) = first_heard {
@@ -81,16 +81,17 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
 fn broken(at: &Coordinators, status: tonic::Status) -> Input {
     if status.code() == tonic::Code::NotFound {
         return Input::Broken(Failure::Farm(anyhow::anyhow!(
-            "the farm has lost the run, or retired it long ago: {}\n  \
-             hint: is it the coordinator that the run was submitted to, on the same data?",
+            "the farm has lost the run, or retention has deleted it: {}\n  \
+             hint: check that this is the coordinator that accepted the run, and that its data \
+             directory has not changed",
             status.message()
         )));
     }
-    let what = "follow the run, which may go on";
+    let what = "follow the run, which may still be in progress";
     match is_transient(&status) {
-        true if at.is_of_local_run() => {
-            Input::Away(anyhow::anyhow!("its `stead run` is gone").into())
-        }
+        true if at.is_of_local_run() => Input::Away(
+            anyhow::anyhow!("cannot follow the run: its `stead run` process has exited").into(),
+        ),
         true => Input::Away(failure(what, status)),
         false => Input::Refused(failure(what, status)),
     }

@@ -70,7 +70,7 @@ pub(super) async fn last_lines(
                 "cannot read the step's log"
             );
         }
-        Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
+        Err(_) => tracing::warn!(job = job.job_id, "timed out reading the step's log"),
     }
     tail(&bytes, TAIL_LINES, whole)
 }

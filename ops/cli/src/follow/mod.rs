@@ -140,7 +140,7 @@ pub(crate) async fn follow(
     let rest = follower.ends.due(|_, _| true);
     follower.tell(rest);
     if follower.left.has_summary {
-        let command = format!("summary: stead summary{}", follower.options.asked);
+        let command = format!("view the job summaries: stead summary{}", follower.options.asked);
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
@@ -223,7 +223,7 @@ impl Follower<'_> {
         self.cancelled_at = Some(Instant::now());
         self.interrupt.cancel();
         self.screen.prose(&format!(
-            "cancelling {} (steps with `if: always()` still run); once more to leave at once",
+            "cancelling {} (steps with `if: always()` still run); press Ctrl-C again to exit now",
             self.run
         ));
     }
@@ -325,8 +325,8 @@ impl Follower<'_> {
                 self.screen.job_rests(job);
                 let name = self.view.name(job);
                 let why = clean(self.view.job(job).map_or("", |job| &job.requeued));
-                let last = if why.is_empty() { "" } else { "; last time: " };
-                self.screen.prose(&format!("{name}  another attempt is made{last}{why}"));
+                let last = if why.is_empty() { "" } else { "; previous attempt: " };
+                self.screen.prose(&format!("{name}  retrying{last}{why}"));
             }
             Change::Waits { job } => {
                 self.waits.of_job(self.screen, &self.view, job, &self.options.asked);
@@ -404,7 +404,7 @@ impl Follower<'_> {
         if is_known || is_told_below || is_of_a_step(&job.message) {
             job.message.clear();
         }
-        let kept = if self.view.is_kept(id) { " (before the retry)" } else { "" };
+        let kept = if self.view.is_kept(id) { " (from before the retry)" } else { "" };
         self.screen.verdicts(&format!("{}{kept}\n", job_line(&job)));
         if let Some(line) = agent_line(&job) {
             self.screen.prose(&line);
@@ -414,7 +414,8 @@ impl Follower<'_> {
         }
         if is_unread {
             self.left.unread.push(format!("job-{id}"));
-            self.screen.prose("  its result cannot be read: steps and annotations are lacking");
+            self.screen
+                .prose("  cannot read the job's result; its steps and annotations are not shown");
         }
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
@@ -435,7 +436,7 @@ impl Follower<'_> {
         let command = || format!("stead logs{}", named());
         if !result.hint.is_empty() {
             self.screen.prose(&format!("  hint: {}", clean(&result.hint)));
-            self.screen.line(format!("  whole log: {}", command()));
+            self.screen.line(format!("  full log: {}", command()));
         }
         for (step, (text, cut)) in failed {
             self.screen.prose(&failed_line(step));

@@ -8,11 +8,12 @@ use crate::out::tell_line;
 use crate::screen::Screen;
 use crate::text::clean;
 
-const LACKS_AGENTS: &str = "  hint: it waits until such an agent joins, and fails if none does (after a day, unless the farm is set otherwise)";
+const LACKS_AGENTS: &str = "  hint: the job waits for a matching agent to join, and fails if none \
+    joins in time (one day by default)";
 const LEAVE_IT_OUT: &str =
-    "  to run the others alone, submit with `--job ID` or `--matrix KEY=VALUE`";
+    "  to run only the other jobs, submit with `--job ID` or `--matrix KEY=VALUE`";
 const FIRST_CACHED: &str =
-    "the first cached step on a machine reads its tools, which may take a minute";
+    "the first cached step on a machine scans the installed tools, which may take a minute";
 
 /// What has been said.
 #[derive(Debug, Default)]
@@ -28,7 +29,7 @@ impl Waits {
     pub(super) fn of_job(&mut self, screen: &Screen, view: &View, job: u64, asked: &str) {
         let Some(job) = view.job(job) else { return };
         let why = clean(self.news(job));
-        screen.prose(&format!("{}  waits: {why}", clean(&job.name)));
+        screen.prose(&format!("{}  waiting: {why}", clean(&job.name)));
         if job.wait.as_ref().is_some_and(|wait| wait.kind() == Kind::NoMatchingAgent)
             && !std::mem::replace(&mut self.lacks_agents, true)
         {
@@ -37,7 +38,7 @@ impl Waits {
                 screen.prose(LEAVE_IT_OUT);
             }
             let force = if view.run().cancelling { " --force" } else { "" };
-            screen.line(format!("  to end it now: stead cancel{asked}{force}"));
+            screen.line(format!("  to cancel the run: stead cancel{asked}{force}"));
         }
     }
 

@@ -18,7 +18,7 @@ pub fn check_inputs(payload: &[u8], form: &Trigger) -> Result<(), Failure> {
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     let (name, known) = (clean(name), clean(&known));
     Err(Failure::usage(format!(
-        "the payload has the input `{name}`, which the pipeline does not take: it declares {known}"
+        "unknown input `{name}` in the event payload; the workflow declares: {known}"
     )))
 }
 

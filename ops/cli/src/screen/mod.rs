@@ -239,7 +239,7 @@ mod tests {
         screen.job_rests(1);
         screen.tick(0, 1, true);
         let lines = contents(&term);
-        assert!(lines[0].contains("job 2  in a cancelled run"), "{lines:?}");
+        assert!(lines[0].contains("job 2  (run cancelled)"), "{lines:?}");
         assert!(!lines.iter().any(|line| line.contains("job 1")), "{lines:?}");
     }
 

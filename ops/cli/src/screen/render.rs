@@ -45,7 +45,7 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
 /// What follows a step that was not executed. No failure is kept: it is that of a job which this one has waited for.
 pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
     match (is_cached, has_failed) {
-        (true, true) => "(as in another job)",
+        (true, true) => "(shared with another job)",
         (true, false) => "(cached)",
         (false, _) => "",
     }
@@ -54,8 +54,8 @@ pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
 /// Where it waits for another job, that in words.
 pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
     let what = match step.index {
-        ..STAGES_FROM => "waits for the same step of another job",
-        _ => "another job has it",
+        ..STAGES_FROM => "waiting for the same step in another job",
+        _ => "waiting for another job",
     };
     (step.status() == v1::step_progress::Status::Waiting).then_some(what)
 }
@@ -106,7 +106,7 @@ pub fn job_line(job: &v1::Job) -> String {
         }
     }
     if conclusion != Some(Conclusion::Success)
-        && !matches!(&*job.message, "" | "cancelled" | "it was cancelled")
+        && !matches!(&*job.message, "" | "cancelled" | "the job was cancelled" | "it was cancelled")
     {
         let _ = write!(line, ": {}", clean(&job.message));
     }
@@ -119,7 +119,7 @@ pub fn agent_line(job: &v1::Job) -> Option<String> {
     let may_be_to_blame =
         class.is_loss() || matches!(class, FailureClass::Config | FailureClass::Oom);
     let is_of_a_farm = !["", crate::host::AGENT_NAME].contains(&&*job.agent);
-    (may_be_to_blame && is_of_a_farm).then(|| format!("  its agent was `{}`", clean(&job.agent)))
+    (may_be_to_blame && is_of_a_farm).then(|| format!("  agent: {}", clean(&job.agent)))
 }
 
 /// The same lines, of which the marks that they begin with are green, red or yellow.
@@ -141,13 +141,13 @@ pub fn coloured(lines: &str) -> String {
 /// The line of a job that runs: name, step, how long. In at most so many `columns`, for which names give way.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
     let running = under_way(job);
-    let why = running.and_then(waits).map(|why| if columns < WIDE { "waits" } else { why });
+    let why = running.and_then(waits).map(|why| if columns < WIDE { "waiting" } else { why });
     let mut end = why.map_or_else(String::new, |why| format!(" ({why})"));
     if job.attempt > 1 {
         let _ = write!(end, "  attempt {}", job.attempt);
     }
     if cancelling {
-        end.push_str("  in a cancelled run");
+        end.push_str("  (run cancelled)");
     }
     let _ = write!(end, "  {}", duration(elapsed_ms));
     let step =
@@ -194,21 +194,24 @@ pub fn failed_step(
         let _ = writeln!(text, "    {word}{}", String::from_utf8_lossy(rest));
     }
     if !step.undeclared.is_empty() {
-        text.push_str("  its output names workspace files that it does not declare as inputs:\n");
+        text.push_str("  the step's output mentions files that are not declared as inputs:\n");
         for file in step.undeclared.iter().take(NAMED_MAX) {
             let _ = writeln!(text, "    {}", clean(file));
         }
         if let Some(more) = step.undeclared.len().checked_sub(NAMED_MAX + 1) {
             let _ = writeln!(text, "    and {} more", more + 1);
         }
-        text.push_str("  hint: a cached step sees only its `cache.inputs`\n");
+        text.push_str("  hint: a cached step can read only the files in its `cache.inputs`\n");
     }
     if tail.contains("No names found, cannot describe") || tail.contains("No tags can describe") {
-        text.push_str("  hint: as on GitHub, a checkout has tags only with `fetch-depth: 0`, or\n    with `fetch-tags: true` for one at its commit\n");
+        text.push_str(
+            "  hint: as on GitHub, actions/checkout fetches no tags by default; set\n    \
+             `fetch-depth: 0`, or `fetch-tags: true` if the tag is on this commit\n",
+        );
     }
     let _ = match step.index {
-        ..STAGES_FROM => writeln!(text, "  whole log: {logs_command} --step {}", step.index + 1),
-        _ => writeln!(text, "  whole log: {logs_command}"),
+        ..STAGES_FROM => writeln!(text, "  full log: {logs_command} --step {}", step.index + 1),
+        _ => writeln!(text, "  full log: {logs_command}"),
     };
     text
 }
@@ -285,7 +288,7 @@ pub fn cached_line(result: &JobResult) -> Option<String> {
     let made = cached().filter_map(|step| Some(step.hit.as_ref()?.took_ms));
     let saved =
         made.fold(0, u64::saturating_add).saturating_sub(spent.fold(0, u64::saturating_add));
-    let saved = if saved > 0 { format!("; that saved {}", duration(saved)) } else { String::new() };
+    let saved = if saved > 0 { format!("; saved {}", duration(saved)) } else { String::new() };
     (!names.is_empty()).then(|| format!("cached: {}{saved}", names.join(", ")))
 }
 
@@ -299,7 +302,12 @@ mod tests {
             (v1::Conclusion::Success, false, 1_250, "b  step 2 Link … ok 1.2s"),
             (v1::Conclusion::Success, true, 3, "b  step 2 Link … ok 3ms (cached)"),
             (v1::Conclusion::Failure, false, 3, "b  step 2 Link … failed 3ms"),
-            (v1::Conclusion::Failure, true, 3, "b  step 2 Link … failed 3ms (as in another job)"),
+            (
+                v1::Conclusion::Failure,
+                true,
+                3,
+                "b  step 2 Link … failed 3ms (shared with another job)",
+            ),
             (v1::Conclusion::Skipped, false, 0, "b  step 2 Link … skipped"),
         ];
         for (conclusion, cached, took, want) in table {
@@ -321,14 +329,14 @@ mod tests {
         let mut result = JobResult::default();
         for (name, cached, shared, want) in [
             ("a", false, false, None),
-            ("b", true, false, Some("cached: b; that saved 2.0s")),
-            ("c", true, true, Some("cached: b, c (shared with another job); that saved 4.0s")),
-            ("d", true, false, Some("cached: b, c (shared with another job), d; that saved 6.0s")),
+            ("b", true, false, Some("cached: b; saved 2.0s")),
+            ("c", true, true, Some("cached: b, c (shared with another job); saved 4.0s")),
+            ("d", true, false, Some("cached: b, c (shared with another job), d; saved 6.0s")),
             (
                 "e",
                 true,
                 false,
-                Some("cached: b, c (shared with another job), d, 1 more; that saved 8.0s"),
+                Some("cached: b, c (shared with another job), d, 1 more; saved 8.0s"),
             ),
         ] {
             let step = serde_json::json!({
@@ -397,7 +405,7 @@ mod tests {
         assert_eq!(live_line(&long, 1_200, false, 0), "……  1.2s");
         job.attempt = 2;
         job.steps.clear();
-        assert_eq!(live_line(&job, 0, true, 80), "b  attempt 2  in a cancelled run  0ms");
+        assert_eq!(live_line(&job, 0, true, 80), "b  attempt 2  (run cancelled)  0ms");
     }
 
     #[test]
@@ -413,9 +421,9 @@ mod tests {
         assert_eq!(
             failed_step(&step, ("x\ny\n", true), true, "stead logs run-1 b"),
             "    …\n    x\n    y\n  \
-             its output names workspace files that it does not declare as inputs:\n    \
-             src/b.h\n  hint: a cached step sees only its `cache.inputs`\n  \
-             whole log: stead logs run-1 b --step 2\n"
+             the step's output mentions files that are not declared as inputs:\n    \
+             src/b.h\n  hint: a cached step can read only the files in its `cache.inputs`\n  \
+             full log: stead logs run-1 b --step 2\n"
         );
         let killed =
             StepResult { signal: Some(9), message: "out of memory".to_owned(), ..result() };
