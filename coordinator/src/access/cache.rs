@@ -78,7 +78,11 @@ impl Access for CacheAccess {
         if let Some(of) = OfJob::parse(instance) {
             let (scopes, agent, run) = self.of_job(caller, of).await?;
             check_quarantine(&self.0.view(), &agent)?;
-            let unknown = || Status::permission_denied("the forge has not said whose job this is");
+            let unknown = || {
+                Status::permission_denied(
+                    "cannot write to the cache: the forge has not identified this job",
+                )
+            };
             let scope = scopes.into_iter().next().ok_or_else(unknown)?;
             return Ok(Writing::of_tool(scope, format!("{}/{agent}", Role::Agent), Some(run)));
         }
@@ -121,7 +125,9 @@ impl CacheAccess {
 
     async fn current(&self) -> Result<Arc<State>, Status> {
         self.0.read_barrier_anywhere().await.map_err(|error| {
-            Status::unavailable(format!("no leader can say just now who may do this: {error}"))
+            Status::unavailable(format!(
+                "cannot check permissions because no leader is available: {error}"
+            ))
         })?;
         Ok(self.0.view())
     }
@@ -192,8 +198,8 @@ fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Sta
     }
     if spaces.is_empty() {
         return Err(Status::failed_precondition(
-            "this farm keeps blobs by project, and none is named: upgrade `stead`; other clients \
-             name the project as their instance",
+            "no project specified, but this farm stores blobs per project: upgrade `stead`, or \
+             in other clients set the instance name to the project",
         ));
     }
     Ok(spaces)
@@ -268,8 +274,8 @@ fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Wri
         Some((TRUSTED, _)) if vouches() => scope,
         Some((TRUSTED, _)) => {
             return Err(Status::permission_denied(format!(
-                "what trusted runs believe is written by those whose word on a ref counts: who manages the \
-                 project says `stead grant add {} run --vouch --project NAME`",
+                "writing to the trusted cache requires the `vouch` permission: ask a project \
+                 manager to run `stead grant add {} run --vouch --project NAME`",
                 caller.id
             )));
         }
@@ -285,8 +291,8 @@ fn of_tool(scope: &Scope) -> Option<(&str, &str)> {
 
 fn not_claimed() -> Status {
     Status::permission_denied(
-        "what an action gave is taken from who holds the claim on it in this scope, and you do not; \
-         build tools name the instance `PROJECT/own/TOOL`",
+        "cannot store the action result: you do not hold the claim on this action in this \
+         scope; build tools must use the instance name `PROJECT/own/TOOL`",
     )
 }
 
@@ -297,7 +303,8 @@ pub(crate) fn check_quarantine(state: &State, agent: &str) -> Result<(), Status>
     match state.quarantine(agent) {
         None => Ok(()),
         Some(_) => Err(Status::permission_denied(format!(
-            "agent `{agent}` is in quarantine, and writes nothing into the cache: see `stead cache quarantine`"
+            "agent `{agent}` is quarantined and cannot write to the cache: see `stead cache \
+             quarantine`"
         ))),
     }
 }
@@ -369,13 +376,13 @@ fn undivided_scope() -> ProjectName {
 }
 
 fn caller(sender: &Extensions) -> Result<&Caller, Status> {
-    sender.get().ok_or_else(|| Status::unauthenticated("it is not known who asks"))
+    sender.get().ok_or_else(|| Status::unauthenticated("the request is not authenticated"))
 }
 
 /// The same whatever was named, and whether it is there.
 fn not_found() -> Status {
     Status::not_found(
-        "the instance name is that of no project that you may read: `stead project list` shows \
-         yours, and an agent has those of its jobs",
+        "the instance name does not match a project that you can read: run `stead project list` \
+         to see your projects; an agent can read only the projects of its jobs",
     )
 }

@@ -27,7 +27,8 @@ impl Permit {
             loop {
                 let next = tokio::time::timeout(LOOK_PERIOD, answers.next()).await;
                 if !may_read(&replica.view(), &permit.caller, permit.name.as_str()) {
-                    let why = format!("you may no longer read project `{}`", permit.name);
+                    let why =
+                        format!("you no longer have permission to read project `{}`", permit.name);
                     return Some((Err(Status::permission_denied(why)), None));
                 }
                 if let Ok(next) = next {

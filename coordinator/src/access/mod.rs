@@ -20,7 +20,7 @@ use crate::replica::Replica;
 /// How long a new farm may take to come to its feature level: it is its first proposal.
 const NEW_FARM_WAIT: Duration = Duration::from_secs(2);
 /// What a farm below [`LEVEL_THIRD`] lacks.
-const NO_PROJECTS: &str = "has no projects";
+const NO_PROJECTS: &str = "does not support projects";
 
 /// Proof that a caller had a right in a project, on one version of the state.
 #[derive(Clone, Debug)]
@@ -98,8 +98,8 @@ pub(crate) fn permit(
     // They see all projects, so this gives nothing away.
     if !is_there && caller.role == Role::Admin {
         return Err(Status::not_found(format!(
-            "there is no project `{project}`: `stead project add {project}` makes it, `stead project list` \
-             shows the others"
+            "project `{project}` not found: run `stead project add {project}` to create it, or \
+             `stead project list` to see all projects"
         )));
     }
     let rights = rights(state, caller, project.as_str()).filter(|_| is_there);
@@ -123,7 +123,8 @@ pub(crate) fn run<'a>(
         rights(state, caller, row.map_or(ANY, |row| row.definition.request.project.as_str()));
     let Some((row, rights)) = row.zip(rights) else {
         return Err(Status::not_found(format!(
-            "`{run}` is not known, was retired, or is of a project that you may not read"
+            "`{run}` not found: it does not exist, was deleted by retention, or belongs to a \
+             project that you cannot read"
         )));
     };
     Ok((row, check(state, caller, &row.definition.request.project, rights, right)?))
@@ -194,7 +195,7 @@ pub(crate) fn upgrade_first() -> Status {
 
 fn not_yet(lack: &str) -> Status {
     steading_proto::Reason::UpgradeNotCommitted.status(format!(
-        "the farm {lack} yet: upgrade all coordinators first, then `stead cluster commit-upgrade`"
+        "the farm {lack} yet: upgrade all coordinators, then run `stead cluster commit-upgrade`"
     ))
 }
 
@@ -208,8 +209,9 @@ fn check(
     if rights.right < wanted {
         let (who, has) = (&caller.id, rights.right);
         return Err(Status::permission_denied(format!(
-            "`{who}` may {has} in project `{project}`, and this takes `{wanted}`: who manages it gives \
-             that by `stead grant add {who} {wanted} --project {project}`"
+            "`{who}` has the `{has}` permission in project `{project}`, but `{wanted}` is \
+             required: ask a project manager to run `stead grant add {who} {wanted} --project \
+             {project}`"
         )));
     }
     let row = state.project(project).cloned();
@@ -218,7 +220,8 @@ fn check(
 
 fn no_project(project: &ProjectName) -> Status {
     Status::not_found(format!(
-        "there is no project `{project}` that you may read: `stead project list` shows yours, \
-         `--project` chooses one, an admin makes them and gives grants"
+        "project `{project}` not found, or you cannot read it: run `stead project list` to see \
+         your projects and pass `--project` to choose one, or ask an admin to create the \
+         project or grant you access"
     ))
 }

@@ -96,8 +96,8 @@ impl Agents for AgentsService {
             Effect::Registered { agent, incarnation } => Some((*agent, *incarnation)),
             _ => None,
         });
-        let (agent, incarnation) = registered
-            .ok_or_else(|| Status::internal("the agent was registered without an answer"))?;
+        let (agent, incarnation) =
+            registered.ok_or_else(|| Status::internal("agent registration returned no result"))?;
         Ok(Response::new(v1::RegisterResponse {
             agent_id: agent.counter(),
             incarnation: incarnation.counter(),
@@ -143,7 +143,7 @@ impl Agents for AgentsService {
             Err(error @ ProposeError::Rejected(Rejection::LeaseStale)) => {
                 let late = Proposal::RecordStale { lease, outcome };
                 if let Err(error) = self.replica.propose(late).await {
-                    tracing::debug!(%error, "a late result is not remembered");
+                    tracing::debug!(%error, "cannot record a late result");
                 }
                 return Err(error.into());
             }
@@ -320,8 +320,8 @@ impl AgentsService {
             crate::access::has_projects(&state) && steading_model::is_foreign_pool(pool);
         if is_for_strangers && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
-                "agent `{}` joined for pool `{pool}`, which is for strangers' jobs alone: start it \
-                 with `--foreign`",
+                "agent `{}` joined pool `{pool}`, which is reserved for untrusted jobs: start \
+                 the agent with `--foreign`",
                 agent.name
             )));
         }
@@ -329,9 +329,9 @@ impl AgentsService {
             return Ok(());
         }
         Err(Status::permission_denied(format!(
-            "agent `{}` joined for pool `{pool}`, not for `{}`: start it with `--pool {pool}`; or \
-             remove `identity` in its data directory, and let it join with a token for its pool and \
-             name (`stead token create --role agent --name {0}`)",
+            "agent `{}` joined pool `{pool}`, not `{}`: start the agent with `--pool {pool}`, \
+             or delete `identity` in its data directory and join again with a token for the new \
+             pool (`stead token create --role agent --name {0}`)",
             agent.name, agent.pool
         )))
     }
@@ -384,7 +384,10 @@ impl AgentsService {
         let logs = Arc::clone(&self.logs);
         let finished = blocking(move || logs.finish(lease.work, &covered)).await?;
         finished.map_err(|error| {
-            tracing::error!(error = &error as &dyn std::error::Error, "a log cannot be synced");
+            tracing::error!(
+                error = &error as &dyn std::error::Error,
+                "cannot sync a job log to disk"
+            );
             Status::unavailable(error.to_string())
         })
     }
@@ -427,7 +430,7 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
     let message = match class.is_some_and(|it| it.is_infrastructure()) {
         true => shortened(
             &request.message,
-            OUTCOME_MESSAGE_BYTES_MAX - " (attempt 99, the last one)".len(),
+            OUTCOME_MESSAGE_BYTES_MAX - " (gave up after attempt 99)".len(),
         ),
         false => request.message,
     };
@@ -445,7 +448,7 @@ fn new_agent(request: v1::RegisterRequest) -> Result<NewAgent, Status> {
         return Err(Status::invalid_argument("`name` is empty"));
     }
     if request.slots == 0 {
-        return Err(Status::invalid_argument("`slots` is 0: the agent could run nothing"));
+        return Err(Status::invalid_argument("`slots` must be at least 1"));
     }
     Ok(NewAgent {
         name: request.name,
@@ -472,7 +475,7 @@ mod tests {
             message: format!("{}: the disk is full", "far ".repeat(60)),
             ..Default::default()
         };
-        let told = outcome(request).unwrap().message + " (attempt 12, the last one)";
+        let told = outcome(request).unwrap().message + " (gave up after attempt 12)";
         assert!(told.len() <= OUTCOME_MESSAGE_BYTES_MAX && told.contains("disk is full"), "{told}");
     }
 }

@@ -49,12 +49,15 @@ impl v1::bridges_server::Bridges for BridgesService {
             .is_some_and(|it| it.definition.group != bridge.group && !it.sessions.is_empty())
         {
             return Err(invalid(
-                "its scale sets are in another group, and their jobs would stay there: remove it first",
+                "cannot change the runner group while the bridge has scale sets in the current \
+                 group, because their jobs would be stranded: remove the bridge first",
             ));
         }
         bridge.sealed = match state.bridge(&name).map(|known| &known.definition) {
             Some(known) if key.is_empty() && known.url == bridge.url => known.sealed.clone(),
-            _ if key.is_empty() => return Err(invalid("a new bridge needs a key: `--key FILE`")),
+            _ if key.is_empty() => {
+                return Err(invalid("a new bridge requires a key: pass `--key FILE`"));
+            }
             _ => {
                 check_key(&bridge.app, key).map_err(invalid)?;
                 let sealed = farm.documents.sealer().seal_for_forge(&bridge.url, &key);
@@ -66,7 +69,7 @@ impl v1::bridges_server::Bridges for BridgesService {
             .await
             .map_err(|error| invalid(format!("{error}{}", rights(bridge.forge, &error))))?;
         let runner = self.runner(&bridge, runner).await?;
-        tracing::info!(name, bridge.url, by = %bridge.by, "bridge set");
+        tracing::info!(name, bridge.url, by = %bridge.by, "bridge configured");
         self.set(Proposal::SetBridge { name: name.clone(), bridge: Some(bridge), runner }, &name)
             .await
     }
@@ -109,7 +112,11 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn enlist(&self, request: Request<v1::EnlistRequest>) -> Answer<v1::Registration> {
         let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
         if hire.registration.is_empty() {
-            let used = || Status::permission_denied("its runner has had a job of the forge");
+            let used = || {
+                Status::permission_denied(
+                    "this run's ephemeral runner has already taken a job from the forge",
+                )
+            };
             let made = if hire.begun {
                 None
             } else {
@@ -120,18 +127,17 @@ impl v1::bridges_server::Bridges for BridgesService {
             return made.map(Response::new).ok_or_else(used);
         }
         if hire.begun && !hire.spot {
-            let why = "the farm was restored from a backup, and this job may have run since";
+            let why = "the farm was restored from a backup, and this job may have run after the \
+                 backup was taken";
             return Err(Status::permission_denied(why));
         }
-        let lost = || Status::permission_denied("its registration cannot be opened");
+        let lost = || Status::permission_denied("cannot decrypt the runner's registration");
         let Taken { runner, task, runtime_token } =
             link.open(&hire.registration).ok_or_else(lost)?;
         let state = self.0.farm.replica.view();
         let earlier = state.earlier_attempts(lease.work.job).last().filter(|_| hire.begun);
         let earlier = earlier.map(|(_, it)| match it.class {
-            Some(steading_model::FailureClass::Preempted) => {
-                "its machine was taken away".to_owned()
-            }
+            Some(steading_model::FailureClass::Preempted) => "its machine was preempted".to_owned(),
             Some(_) | None => it.message.clone(),
         });
         Ok(Response::new(v1::Registration {
@@ -155,14 +161,15 @@ impl v1::bridges_server::Bridges for BridgesService {
         let texts =
             [&said.repository, &said.job, &said.r#ref, &said.base_ref, &said.default_branch];
         if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
-            return Err(invalid(format!("a name or ref has more than {TEXT_BYTES_MAX} bytes")));
+            return Err(invalid(format!("a name or ref is longer than {TEXT_BYTES_MAX} bytes")));
         }
         let mut trust = hire.job.as_ref().map(|job| job.trust);
         if !hire.begun {
             let unknown = |error| match of_forge(error) {
                 status if status.code() == tonic::Code::Unavailable => status,
                 status => Status::permission_denied(format!(
-                    "GitHub does not say whose job this is, so let the bridge's key read Actions: {}",
+                    "cannot look up this job on GitHub (the bridge's key needs read access to \
+                     Actions): {}",
                     status.message()
                 )),
             };
@@ -171,7 +178,7 @@ impl v1::bridges_server::Bridges for BridgesService {
                 Whose::Known(job, title) => (Some(job), Some(title)),
                 Whose::Elsewhere => {
                     return Err(Status::permission_denied(
-                        "this job is of no repository of its bridge",
+                        "this job belongs to a repository that the bridge does not serve",
                     ));
                 }
             };
@@ -183,13 +190,13 @@ impl v1::bridges_server::Bridges for BridgesService {
         }
         let caches = match trust {
             Some(Trust::Foreign) => {
-                "; it is a stranger's, and saves caches for its pull request alone"
+                "; the job is untrusted, so it saves caches only for its pull request"
             }
-            Some(Trust::Own) => "; its caches are its branch's",
-            Some(Trust::Trusted) => "; it is trusted, and other branches read its caches",
+            Some(Trust::Own) => "; the job saves caches for its own branch",
+            Some(Trust::Trusted) => "; the job is trusted, so other branches can read its caches",
             None => "",
         };
-        let notice = format!("run {} of the farm{caches}", run.counter());
+        let notice = format!("Steading run {}{caches}", run.counter());
         Ok(Response::new(v1::BeginJobResponse { notice }))
     }
 
@@ -213,7 +220,8 @@ struct Held {
 impl BridgesService {
     /// The state as the group has it, once it may have bridges.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(&self.0.farm.replica, LEVEL_FOURTH, "has no bridges").await
+        access::current_at(&self.0.farm.replica, LEVEL_FOURTH, "does not support runner bridges")
+            .await
     }
 
     async fn held<T: Sync>(
@@ -226,7 +234,8 @@ impl BridgesService {
         let state = self.0.farm.replica.view_after_barrier().await?;
         caller.holds(&state, lease)?;
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
-        let hire = state.hire(run).ok_or_else(|| invalid("no bridge hired this run"))?.clone();
+        let hire =
+            state.hire(run).ok_or_else(|| invalid("this run was not created by a bridge"))?.clone();
         let bridge = state.bridge(&hire.bridge).ok_or_else(|| no_bridge(&hire.bridge))?;
         let link = self.0.link(&hire.bridge, bridge);
         let link = link.map_err(|error| Status::permission_denied(format!("{error:#}")))?;
@@ -261,17 +270,19 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
     let url = convert::forge_url(&url).filter(|_| url.len() <= TEXT_BYTES_MAX);
     let url = url.ok_or_else(|| {
         invalid(
-            "want the forge's address as a browser has it, https://HOST/OWNER, without a password",
+            "invalid forge URL: expected the address shown in the browser, such as \
+             https://HOST/OWNER, without a password",
         )
     })?;
     if forge != Forge::GitHub && !(group.is_empty() && app.is_empty()) {
-        return Err(invalid(format!("{forge} has neither Apps nor runner groups")));
+        return Err(invalid(format!("{forge} does not support Apps or runner groups")));
     }
     if !(1..=LABELS_MAX).contains(&labels.len())
         || labels.values().any(|it| it.needs.len() > NEEDS_MAX)
     {
         return Err(invalid(format!(
-            "a bridge has 1 to {LABELS_MAX} labels, each with at most {NEEDS_MAX} of agents"
+            "a bridge must have 1 to {LABELS_MAX} labels, and each can require at most \
+             {NEEDS_MAX} agent labels"
         )));
     }
     let is_word = |word: &str, more: &str| {
@@ -286,13 +297,14 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
         {
             let wrong = head(wrong, WORD_BYTES_MAX);
             return Err(invalid(format!(
-                "`{wrong}` is no label: want at most {WORD_BYTES_MAX} letters in lower case, digits, `-`, `_` and `.`"
+                "invalid label `{wrong}`: expected at most {WORD_BYTES_MAX} characters, using \
+                 only lowercase letters, digits, `-`, `_` and `.`"
             )));
         }
     }
     if !(1..=BRIDGE_RUNS_MAX).contains(&most) || !IDLE_MS.contains(&idle_ms) {
         return Err(invalid(format!(
-            "want `--most` from 1 to {BRIDGE_RUNS_MAX}, and `--idle` from 1s to 1h"
+            "`--most` must be between 1 and {BRIDGE_RUNS_MAX}, and `--idle` between 1s and 1h"
         )));
     }
     let label = |(name, v1::bridge::Label { spot, needs })| (name, BridgeLabel { spot, needs });
@@ -315,20 +327,22 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
 fn rights(forge: Forge, error: &ForgeError) -> &'static str {
     match (forge, error.status()) {
         (Forge::GitHub, Some(404)) => {
-            "\n  hint: is that the address of an organisation or a repository at GitHub, and may the key see it? An \
-             App has to be installed there"
+            "\n  hint: check that the URL points to a GitHub organization or repository that \
+             the key can access; an App must be installed there"
         }
         (_, Some(404)) => {
-            "\n  hint: want the address of an account or a repository, and nothing behind it. `bridge gitea` is for \
-             Gitea from 1.25 on, `bridge forgejo` for Forgejo from 15 on"
+            "\n  hint: the URL must point to an account or a repository, with no further path; \
+             `bridge gitea` requires Gitea 1.25 or later, and `bridge forgejo` requires Forgejo \
+             15 or later"
         }
         (Forge::GitHub, Some(401 | 403)) => {
-            "\n  hint: the key needs to write \"Self-hosted runners\" of the organisation, or \"Administration\" of \
-             the repository, and an App has to be installed there"
+            "\n  hint: the key needs write access to \"Self-hosted runners\" in the \
+             organization or to \"Administration\" in the repository; an App must be installed \
+             there"
         }
         (_, Some(401 | 403)) => {
-            "\n  hint: the token needs write:organization, write:repository, write:user or write:admin, for what the \
-             address names"
+            "\n  hint: the token needs the write:organization, write:repository, write:user or \
+             write:admin scope, depending on what the URL points to"
         }
         _ => "",
     }
@@ -342,5 +356,7 @@ fn of_forge(error: ForgeError) -> Status {
 }
 
 fn no_bridge(name: &str) -> Status {
-    Status::not_found(format!("there is no bridge `{name}`: `stead bridge list` names them"))
+    Status::not_found(format!(
+        "bridge `{name}` not found: run `stead bridge list` to see all bridges"
+    ))
 }

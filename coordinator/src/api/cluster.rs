@@ -56,7 +56,9 @@ impl ClusterService {
 }
 
 fn unknown(id: u64) -> Status {
-    Status::not_found(format!("there is no coordinator {id}: see `stead cluster status`"))
+    Status::not_found(format!(
+        "coordinator {id} not found: run `stead cluster status` to see all coordinators"
+    ))
 }
 
 impl Cluster for ClusterService {
@@ -77,7 +79,8 @@ impl Cluster for ClusterService {
         let (me, mut origin_errors) = (self.peers.me().id, self.peers.origin_errors());
         for (id, why) in origin_errors.iter_mut().filter(|it| it.1.is_empty()) {
             if self.peers.elsewhere.lock().contains(id) {
-                "its object store is another than the leader's: one is a copy".clone_into(why);
+                "the coordinator's object store differs from the leader's: one of the two is a copy"
+                    .clone_into(why);
             }
         }
         let members = state.replicas().map(|row| {
@@ -146,8 +149,8 @@ impl Cluster for ClusterService {
         let level = present().map(|row| row.level).fold(state.feature_level(), u32::max);
         if let Some(old) = present().find(|row| row.level < level) {
             return Err(Status::failed_precondition(format!(
-                "coordinator {} knows no later feature level than {}: start it as the version that \
-                 knows {level}, or remove it",
+                "coordinator {} supports only feature level {}: upgrade it to a version that \
+                 supports level {level}, or remove it",
                 old.id, old.level
             )));
         }
@@ -165,17 +168,21 @@ impl Cluster for ClusterService {
         let caller = auth::coordinator(&request)?;
         let request = request.into_inner();
         if caller.is_some_and(|caller| caller != request.storage_id) {
-            return Err(Status::permission_denied("the caller speaks for another replica"));
+            return Err(Status::permission_denied(
+                "the caller's certificate belongs to a different coordinator",
+            ));
         }
         let me = self.peers.me();
         if !request.cluster_id.is_empty() && request.cluster_id != me.cluster_id {
-            return Err(Status::failed_precondition("this replica is of another group"));
+            return Err(Status::failed_precondition(
+                "the coordinators belong to different clusters",
+            ));
         }
         request.endpoint.parse::<Endpoint>().map_err(invalid)?;
         if request.own_origin || self.documents.front().origin().is_none() {
             return Err(Status::failed_precondition(
-                "several coordinators need one place for blobs that all of them see: start each of \
-                 them with the same `object_store`",
+                "multiple coordinators require a shared object store: start every coordinator \
+                 with the same `object_store`",
             ));
         }
         self.leadership.term()?;
@@ -191,22 +198,24 @@ impl Cluster for ClusterService {
         if self.leaves(&storage_id) {
             // Its vote counts until it is out: it goes on for so long.
             return Err(Status::unavailable(
-                "the replica was removed, and is needed until others are there",
+                "this coordinator was removed, but is still needed until the remaining \
+                 coordinators can take over",
             ));
         }
         let admit = Proposal::AdmitReplica { storage_id: storage_id.clone(), endpoint, level };
         self.replica.propose(admit).await.map_err(|error| match error {
             ProposeError::Rejected(Rejection::FeatureLevel { level, current }) => {
                 Status::failed_precondition(format!(
-                    "the group is at feature level {current}, and the version of this coordinator \
-                     knows no later one than {level}: start a later version"
+                    "the cluster is at feature level {current}, but this coordinator supports \
+                     only level {level}: upgrade the coordinator"
                 ))
             }
             other => self.refused(other),
         })?;
         let state = self.replica.view();
         let row = state.replica_by_storage(&storage_id);
-        let row = row.ok_or_else(|| Status::aborted("the replica was removed meanwhile"))?;
+        let row =
+            row.ok_or_else(|| Status::aborted("the coordinator was removed while it was joining"))?;
         tracing::info!(replica = row.id, endpoint = row.endpoint, "replica.admitted");
         Ok(Response::new(v1::AdmitReplicaResponse {
             cluster_id: me.cluster_id.clone(),
@@ -228,13 +237,13 @@ impl Cluster for ClusterService {
         let is_removed = state.replica(id).ok_or_else(|| unknown(id))?.removed;
         if state.replicas().all(|it| it.removed || it.id == id) {
             return Err(Status::invalid_argument(format!(
-                "coordinator {id} is the farm's last one, and cannot be removed"
+                "cannot remove coordinator {id}: it is the farm's last coordinator"
             )));
         }
         if !is_removed && !force && !may_leave(&seen, id) {
             return Err(Status::failed_precondition(format!(
-                "without replica {id} the number of voters would be even, or no majority would \
-                 answer, and no learner is up to date that could take its place"
+                "cannot remove coordinator {id}: that would leave an even number of voters or \
+                 no reachable majority, and no up-to-date learner can replace it"
             )));
         }
         self.propose(Proposal::RemoveReplica { replica: id, force }).await?;
@@ -248,7 +257,7 @@ impl Cluster for ClusterService {
             // It goes on under the next leader, who may be asked the same again.
             _ = standing.wait_for(|standing| !standing.leads) => return Err(self.leadership.refusal()),
             () = tokio::time::sleep(CHANGE_MAX) => return Err(Status::deadline_exceeded(
-                "the replica was asked to leave, and the others have not agreed on that yet; ask again",
+                "timed out waiting for the cluster to commit the coordinator's removal; try again",
             )),
         }
         // Once more, which changes nothing: that it is committed shows that a majority of
@@ -284,40 +293,47 @@ impl Cluster for ClusterService {
         };
         let to = match to {
             0 => group.successor().ok_or_else(|| {
-                Status::failed_precondition("no other voter answers, so nobody else can lead")
+                Status::failed_precondition(
+                    "cannot transfer leadership: no other voter is responding",
+                )
             })?,
             to if to == group.leader => {
                 return Ok(Response::new(v1::TransferLeadershipResponse { replica_id: to }));
             }
             to if self.replica.view().replica(to).is_none() => return Err(unknown(to)),
             to if !group.membership.votes(to) => {
-                return Err(Status::failed_precondition(format!("replica {to} is no voter")));
+                return Err(Status::failed_precondition(format!(
+                    "coordinator {to} is not a voter"
+                )));
             }
             to if !group.members.get(&to).is_some_and(|member| member.active) => {
-                return Err(Status::failed_precondition(format!("replica {to} does not answer")));
+                return Err(Status::failed_precondition(format!(
+                    "coordinator {to} is not responding"
+                )));
             }
             to if self.peers.clocks_off().contains(&to) => {
                 return Err(Status::failed_precondition(format!(
-                    "the clock of replica {to} is another one than the others': set it, and ask again"
+                    "the clock of coordinator {to} differs from the rest of the cluster: \
+                     correct the clock and try again"
                 )));
             }
             to if self.peers.disk(to).is_some_and(|disk| disk.room() != v1::disk::Room::Enough) => {
                 return Err(Status::failed_precondition(format!(
-                    "the disk of replica {to} is nearly full: make room there, and ask again"
+                    "the disk of coordinator {to} is nearly full: free up space and try again"
                 )));
             }
             to if self.peers.origin_errors().get(&to).is_some_and(|it| !it.is_empty()) => {
                 return Err(Status::failed_precondition(format!(
-                    "replica {to} cannot use the object store: `stead status` says why"
+                    "coordinator {to} cannot use the object store: run `stead status` for details"
                 )));
             }
             to => to,
         };
         let _nobody_begins = self.replica.until_not_needed().await;
         self.replica.transfer(Some(to)).await.map_err(|error| match error {
-            ProposeError::Busy => {
-                Status::aborted(format!("replica {to} did not take over in time"))
-            }
+            ProposeError::Busy => Status::aborted(format!(
+                "timed out waiting for coordinator {to} to become the leader"
+            )),
             other => self.refused(other),
         })?;
         Ok(Response::new(v1::TransferLeadershipResponse { replica_id: to }))
@@ -335,9 +351,9 @@ impl ClusterService {
         match origin.is_seen_by(storage_id).await? {
             true => Ok(()),
             false => Err(Status::failed_precondition(format!(
-                "the new coordinator's `object_store` is another place than the group's, `{}` of \
-                 the leader: all coordinators must see the same directory or bucket, and it has to \
-                 be mounted before they start",
+                "the new coordinator's `object_store` is not the cluster's object store (`{}` \
+                 on the leader): all coordinators must use the same directory or bucket, and it \
+                 must be mounted before they start",
                 origin.place()
             ))),
         }

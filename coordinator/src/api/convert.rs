@@ -128,8 +128,8 @@ fn steps(state: &State, lease: Lease, mut all: Vec<v1::StepProgress>) -> Vec<v1:
 }
 
 /// Why attempts leave no row.
-pub(super) const UNRECORDED: &str =
-    "did not begin (an agent declined, or the object store was away), or ended with a restore";
+pub(super) const UNRECORDED: &str = "did not start (an agent declined the job or the object \
+     store was unavailable) or ended when the farm was restored";
 
 /// How many of its attempts are over and followed by another, or are to be.
 pub(super) fn followed(job: &Job) -> u32 {
@@ -142,11 +142,11 @@ fn requeued(state: &State, job: &Job) -> String {
     // Offers that were declined since are not why.
     let all = state.earlier_attempts(job.id);
     match all.filter(|(known, it)| *known == number || it.started >= job.queued).last() {
-        None => format!("it {UNRECORDED}"),
+        None => format!("the attempt {UNRECORDED}"),
         Some((_, ended)) if ended.has_succeeded() => String::new(),
         Some((_, ended)) if !ended.message.is_empty() => ended.told(),
         Some((_, ended)) => {
-            ended.class.map_or("its agent gave it back", |it| it.as_str()).to_owned()
+            ended.class.map_or("the agent returned the job", |it| it.as_str()).to_owned()
         }
     }
 }
@@ -165,7 +165,7 @@ pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse 
 
 /// Refuses what has more than `max` bytes.
 pub(super) fn check_len(what: &str, len: usize, max: usize) -> Result<(), Status> {
-    let too_long = || invalid(format!("{what} has {len} bytes, at most {max} are allowed"));
+    let too_long = || invalid(format!("{what} is too long: {len} bytes, the limit is {max}"));
     if len > max { Err(too_long()) } else { Ok(()) }
 }
 

@@ -12,7 +12,9 @@ impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::Rejected(rejection) => rejected(&rejection),
-            ProposeError::Busy => Self::resource_exhausted("too many proposals wait, try again"),
+            ProposeError::Busy => {
+                Self::resource_exhausted("the coordinator has too many pending changes; try again")
+            }
             ProposeError::Membership(_) => Self::failed_precondition(error.to_string()),
             ProposeError::TooLarge(_) => Self::invalid_argument(error.to_string()),
             // Whether it was applied is not known: a repetition is answered like the first.
@@ -61,9 +63,9 @@ fn rejected(rejection: &Rejection) -> Status {
     };
     let what_to_do = match rejection {
         Rejection::TokenExpired | Rejection::TokenUsedUp => {
-            ": let an admin make a new one (`stead token create`)"
+            ": ask an admin to create a new token with `stead token create`"
         }
-        Rejection::NameGranted => ": let an admin make one (`stead token create --name NAME`)",
+        Rejection::NameGranted => ": ask an admin to run `stead token create --name NAME`",
         _ => "",
     };
     Status::new(code, format!("{rejection}{what_to_do}"))
@@ -80,7 +82,10 @@ impl From<DocumentError> for Status {
             }
             DocumentError::Store(error) => error.into(),
             DocumentError::Secrets { .. } => {
-                tracing::error!(error = &error as &dyn std::error::Error, "a document failed");
+                tracing::error!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot decrypt a submission's secrets"
+                );
                 Self::internal(error.to_string())
             }
         }
@@ -95,7 +100,7 @@ impl From<SubmissionError> for Status {
 
 /// Another process registered under the name.
 pub(super) fn displaced(name: &str) -> Status {
-    Status::already_exists(format!("another agent registered as `{name}`: leave"))
+    Status::already_exists(format!("another agent registered as `{name}`, so this agent must exit"))
 }
 
 pub(super) fn lease_stale() -> Status {

@@ -32,7 +32,7 @@ impl v1::events_server::Events for EventsService {
         let forge = match (kind.as_str(), known) {
             ("", Some(known)) => known.forge,
             ("", None) => {
-                return Err(invalid("a new forge needs `--kind`: github, forgejo or gitea"));
+                return Err(invalid("a new forge requires `--kind`: github, forgejo or gitea"));
             }
             (kind, _) => kind.parse().map_err(invalid)?,
         };
@@ -46,12 +46,13 @@ impl v1::events_server::Events for EventsService {
             "" if known.is_some_and(|it| it.url == url) => {
                 Api { forge, ..self.0.api(&state, &name, String::new()).map_err(status)? }
             }
-            "" => return Err(invalid("it needs a token: `--token-file FILE`")),
+            "" => return Err(invalid("the forge requires a token: pass `--token-file FILE`")),
             token => Api { forge, url: url.clone(), token: token.to_owned() },
         };
         let user = api.user().await.map_err(|error| {
             invalid(format!(
-                "{error}\n  hint: is that the address of a {forge}, and the token one of its?"
+                "{error}\n  hint: check that the URL points to a {forge} server and that the \
+                 token was issued by that server"
             ))
         })?;
         let sealed =
@@ -142,7 +143,7 @@ impl v1::events_server::Events for EventsService {
         let commit = self.one(event)?.commit;
         if !commit.starts_with(&request.get_ref().commit) {
             return Err(Status::failed_precondition(format!(
-                "the event is of another commit, {commit}"
+                "the event is for a different commit, {commit}"
             )));
         }
         let state = self.0.replica.view();
@@ -151,7 +152,7 @@ impl v1::events_server::Events for EventsService {
             .is_some_and(|it| it.progress == Progress::Failed && state.is_overtaken(&it.definition))
         {
             return Err(Status::failed_precondition(
-                "its ref has a newer commit by now, which would be overtaken",
+                "cannot retry the event: its ref has moved to a newer commit",
             ));
         }
         tracing::info!(%by, project = %permit.name(), event = event.1, commit, "event.approve");
@@ -220,7 +221,7 @@ impl v1::events_server::Events for EventsService {
                 .parse()
                 .ok()
                 .filter(|it: &Url| ["https", "http"].contains(&it.scheme()))
-                .ok_or_else(|| invalid("want an address like https://HOST/PATH"))
+                .ok_or_else(|| invalid("invalid webhook URL: expected https://HOST/PATH"))
         };
         let url = (!wanted.url.is_empty()).then(read).transpose()?;
         let host = url
@@ -228,7 +229,8 @@ impl v1::events_server::Events for EventsService {
             .map(|it| it.origin().ascii_serialization().trim_start_matches("https://").to_owned());
         if let Some(host) = host.filter(|it| !is_admin && !self.0.notify_hosts.contains(it)) {
             return Err(Status::permission_denied(format!(
-                "`{host}` is not among the coordinators' `notify_hosts`: an admin adds it there, or makes this webhook"
+                "`{host}` is not listed in the coordinators' `notify_hosts`: ask an admin to \
+                 add the host or to create this webhook"
             )));
         }
         tracing::info!(project = wanted.project, name = wanted.name, by = %permit.principal()?, "webhook.set");
@@ -271,7 +273,7 @@ impl v1::visits_server::Visits for EventsService {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let none = || {
             Status::failed_precondition(
-                "this farm has no page: start its coordinators with `--http`",
+                "the web UI is not enabled on this farm: start the coordinators with `--http`",
             )
         };
         let url = self.0.http_url.as_ref().ok_or_else(none)?;
@@ -315,7 +317,7 @@ impl v1::visits_server::Visits for EventsService {
 impl EventsService {
     /// The state as the group has it, once it may have events.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(&self.0.replica, LEVEL_FIFTH, "knows no forges").await
+        access::current_at(&self.0.replica, LEVEL_FIFTH, "does not support forges").await
     }
 
     async fn permit<T: Sync>(
@@ -366,11 +368,11 @@ impl EventsService {
             Progress::Failed => (Wire::Failed, None),
         };
         notes.extend(self.0.problem_of(key));
-        notes.extend(
-            import
-                .filter(|run| state.jobs_of(*run).any(|job| job.is_queued()))
-                .map(|run| format!("its import waits for an agent: `stead explain {run}`")),
-        );
+        notes.extend(import.filter(|run| state.jobs_of(*run).any(|job| job.is_queued())).map(
+            |run| {
+                format!("the source fetch job is waiting for an agent: see `stead explain {run}`")
+            },
+        ));
         let account =
             state.repository(&it.repository).and_then(|row| state.account(&row.definition.forge));
         let link =
@@ -413,8 +415,8 @@ impl EventsService {
 
 /// A forge's address, without `/` at its end.
 fn plain(url: &str) -> Result<String, Status> {
-    let wanted =
-        "want the forge's address as a browser has it, `--url https://HOST`, without a password";
+    let wanted = "invalid `--url`: expected the forge's address as shown in the browser, such \
+         as https://HOST, without a password";
     convert::forge_url(url).ok_or_else(|| invalid(wanted))
 }
 

@@ -33,7 +33,7 @@ impl Waits {
 
     /// What pools do for jobs that wait. Only the leader knows. What Kubernetes said is not for all who read a run.
     fn growing(&self) -> Option<String> {
-        const ASK: &str = "`stead status` tells an operator why";
+        const ASK: &str = "(an operator can see why with `stead status`)";
         let v1::Pools { pools, problem } = self.pools.get()?;
         let of_pool = |pool: &v1::PoolInfo| {
             // Of a template that cannot be used nobody knows which jobs it is for.
@@ -43,14 +43,14 @@ impl Waits {
                     Some((0, format!("pool `{name}` is starting pods")))
                 }
                 (true, starts) if starts || !pool.refusal.is_empty() => {
-                    Some((1, format!("pool `{name}` gets no agents, and {ASK}")))
+                    Some((1, format!("pool `{name}` cannot start agents {ASK}")))
                 }
-                _ => is_unusable.then(|| (2, format!("pool `{name}` cannot be used, and {ASK}"))),
+                _ => is_unusable.then(|| (2, format!("pool `{name}` is misconfigured {ASK}"))),
             }
         };
         match problem.is_empty() {
             true => pools.iter().filter_map(of_pool).min().map(|(_, said)| said),
-            false => Some(format!("the pools are not kept, and {ASK}")),
+            false => Some(format!("the coordinator cannot manage the pools {ASK}")),
         }
     }
 
@@ -110,7 +110,7 @@ impl Waits {
 /// Runs take turns: for so long after a job's end its run still counts as moving, milliseconds.
 const TURN_MS_MAX: u64 = 60_000;
 
-const BUSY: &str = "the agents that could run it are busy with other runs";
+const BUSY: &str = "all matching agents are busy with other runs";
 
 /// The fields `waiting` and `wait` of a queued job.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -152,10 +152,10 @@ fn sentence(wait: &Wait, growing: Option<&str>) -> String {
         {
             sentence(
                 &Wait::NoAgent,
-                growing.or(Some("no pod is starting; `stead agents` shows the pools")),
+                growing.or(Some("no pod is starting; run `stead agents` to see the pools")),
             )
         }
-        (Wait::NoAgent, Some(growing)) => format!("no agent is there yet: {growing}"),
+        (Wait::NoAgent, Some(growing)) => format!("no agent is available yet: {growing}"),
         (_, Some(growing))
             if wait.is_hopeless()
                 || matches!(
@@ -237,10 +237,10 @@ fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> Strin
     let open: Vec<&str> = open.map(|need| need.key.as_str()).collect();
     match open.as_slice() {
         [] if key_of(state, run, &job.key).is_some() => {
-            "it has not called such a job so far".to_owned()
+            "the called workflow has not created a matching job yet".to_owned()
         }
-        [] => "it is about to be queued".to_owned(),
-        open => format!("it waits for the jobs that it needs: {}", open.join(", ")),
+        [] => "about to be queued".to_owned(),
+        open => format!("waiting for the jobs it needs: {}", open.join(", ")),
     }
 }
 
@@ -251,24 +251,25 @@ fn of_job(
     growing: Option<&str>,
 ) -> v1::JobExplanation {
     let agent = job.agent.and_then(|agent| state.agent(agent));
-    let agent = agent.map_or("an agent that is gone", |agent| agent.definition.name.as_str());
+    let agent = agent.map_or("a removed agent", |agent| agent.definition.name.as_str());
     let wait = explainer.explain(job);
     let said = match (&job.status, &wait) {
         (JobStatus::Queued, Some(wait @ Wait::Full { ahead: 0, .. }))
             if job.definition.resources != Resources::default() =>
         {
-            format!("it waits: {wait}, though at first smaller jobs may pass it")
+            format!("waiting: {wait}, although smaller jobs may start first for a while")
         }
-        (JobStatus::Queued, Some(wait)) => format!("it waits: {}", sentence(wait, growing)),
-        (JobStatus::Queued, None) => "it waits".to_owned(),
+        (JobStatus::Queued, Some(wait)) => format!("waiting: {}", sentence(wait, growing)),
+        (JobStatus::Queued, None) => "waiting".to_owned(),
         (JobStatus::Leased { cancelling: true, .. }, _) => {
-            format!("attempt {} is being cancelled at {agent}", job.attempts)
+            format!("attempt {} is being cancelled on {agent}", job.attempts)
         }
         (JobStatus::Leased { .. }, _) if explainer.is_cut_off(job) => format!(
-            "attempt {} is at {agent}, which is not connected, and is lost if its lease runs out",
+            "attempt {} is on {agent}, which is disconnected; the attempt is lost if its lease \
+             expires",
             job.attempts
         ),
-        (JobStatus::Leased { .. }, _) => format!("attempt {} runs at {agent}", job.attempts),
+        (JobStatus::Leased { .. }, _) => format!("attempt {} is running on {agent}", job.attempts),
         (JobStatus::Done { outcome }, _) => {
             // That a job fails by its own fault, or is cancelled by a cancellation, goes without saying.
             let says_more = |class: &FailureClass| {
@@ -278,7 +279,7 @@ fn of_job(
             let class = outcome.class.filter(says_more);
             let class = class.map_or_else(String::new, |class| format!(" ({})", class.in_words()));
             let place = match job.has_begun() {
-                true => format!(", attempt {} at {agent}", job.attempts),
+                true => format!(", attempt {} on {agent}", job.attempts),
                 false => String::new(),
             };
             let message = match state.why_ended(job) {
@@ -292,7 +293,8 @@ fn of_job(
     let said = match (followed(job) as usize).saturating_sub(attempts.len()) {
         // Of more the oldest are forgotten.
         more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
-            format!("{said}; {more} before {UNRECORDED}")
+            let noun = if more == 1 { "attempt" } else { "attempts" };
+            format!("{said}; {more} earlier {noun} {UNRECORDED}")
         }
         _ => said,
     };
@@ -338,7 +340,7 @@ mod tests {
         let gone = |name: &str| Wait::NotConnected { agents: vec![name.to_owned()] };
         assert_eq!(sentence(&Wait::NoAgent, None), "no agent is known");
         for wait in [Wait::NoAgent, gone("p-00000000aa")] {
-            assert_eq!(sentence(&wait, Some("p grows")), "no agent is there yet: p grows");
+            assert_eq!(sentence(&wait, Some("p grows")), "no agent is available yet: p grows");
         }
         assert!(sentence(&gone("p-00000000aa"), None).contains("no pod is starting"));
         assert!(sentence(&gone("vm-1"), Some("p grows")).ends_with("vm-1; meanwhile p grows"));

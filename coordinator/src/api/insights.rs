@@ -112,7 +112,7 @@ impl v1::insights_server::Insights for InsightsService {
                 .filter_map(|job| Some((state.run(job.run).filter(may_read)?, job)))
             {
                 queue.total += 1;
-                let why = "a step of it waits for the result of the same step in another job";
+                let why = "a step is waiting for the result of an identical step in another job";
                 queue.jobs.extend(
                     (queue.jobs.len() < WAITING_MAX).then(|| waiting(run, job, why.to_owned())),
                 );

@@ -44,7 +44,9 @@ impl Oidc for OidcService {
         let caller = auth::caller(&request)?;
         let v1::IssueIdTokenRequest { lease, audience } = request.into_inner();
         if audience.len() > AUDIENCE_BYTES_MAX {
-            return Err(invalid(format!("an audience has at most {AUDIENCE_BYTES_MAX} bytes")));
+            return Err(invalid(format!(
+                "the audience is too long: the limit is {AUDIENCE_BYTES_MAX} bytes"
+            )));
         }
         // A leader that was deposed knows of leases that are over, and of keys that were withdrawn.
         self.replica.read_barrier().await?;
@@ -54,28 +56,34 @@ impl Oidc for OidcService {
         let (spec, run) =
             (job.definition.spec, state.run(job.run).ok_or_else(lease_stale)?.clone());
         let tenancy = match run.definition.tenancy.clone() {
-            Some(_) if run.definition.is_hired() => return Err(none("it is a forge's")),
+            Some(_) if run.definition.is_hired() => {
+                return Err(none("the job belongs to a forge's own CI"));
+            }
             Some(tenancy) if tenancy.trust != Trust::Foreign => tenancy,
-            Some(_) => return Err(none("its run is a stranger's")),
-            None => return Err(none("its run began before all coordinators knew projects")),
+            Some(_) => return Err(none("the run is untrusted")),
+            None => return Err(none("the run started before all coordinators supported projects")),
         };
         // One that was planned before there were environments has asked nobody.
         let is_unasked = state.feature_level() >= steading_core::LEVEL_SIXTH
             && state.request_of(job.id).is_none();
         let project = state.project(&run.definition.request.project);
         let project = project.filter(|it| it.id == tenancy.project).cloned();
-        let project = project.ok_or_else(|| none("its project was removed"))?;
+        let project = project.ok_or_else(|| none("the project was removed"))?;
         let (issuer, state) = self.signer().await?;
         let key = state.signing_key(Timestamp::from_ms(now_ms())).cloned();
-        let key = key.ok_or_else(|| Status::unavailable("the farm has no key yet"))?;
+        let key = key.ok_or_else(|| {
+            Status::unavailable("the farm has no signing key for identity tokens yet")
+        })?;
         let documents = self.documents.of(run.definition.space());
         let sign = move || {
             let spec = documents.whole_spec(&spec)?;
             if !spec.has_identity() {
-                return Err(none("its `permissions` lack `id-token: write`"));
+                return Err(none("the job's `permissions` do not include `id-token: write`"));
             }
             if is_unasked && spec.environment.is_some() {
-                return Err(none("its run began before the farm had environments: submit it anew"));
+                return Err(none(
+                    "the run started before the farm supported environments; submit it again",
+                ));
             }
             let parsed = documents.submission(&run.definition.submission)?;
             let subject = Subject {
@@ -119,11 +127,11 @@ impl Oidc for OidcService {
         let pin = self.secured.pin(&state)?;
         let issuer = issuer.map(|wire| issuer_of(wire, &jwks, pin, by.clone())).transpose()?;
         if issuer.is_none() && !state.issuers().any(|(known, _)| known == name) {
-            return Err(Status::not_found(format!("there is no issuer `{name}`, or no more")));
+            return Err(Status::not_found(format!("issuer `{name}` not found")));
         }
         let client = issuer.as_ref().map(|issuer| issuer.client.clone());
         self.replica.propose(Proposal::SetIssuer { name: name.clone(), issuer }).await?;
-        tracing::info!(name, client, %by, "issuer set");
+        tracing::info!(name, client, %by, "issuer configured");
         self.issuers()
     }
 
@@ -138,7 +146,7 @@ impl Oidc for OidcService {
         }
         let keys = oidc::read_jwks(&jwks).map_err(invalid)?;
         self.replica.propose(Proposal::SetIssuerKeys { url: url.clone(), keys }).await?;
-        tracing::info!(url, %by, "an issuer's keys set");
+        tracing::info!(url, %by, "issuer keys updated");
         self.issuers()
     }
 
@@ -152,8 +160,8 @@ impl OidcService {
     fn issuer(&self) -> Result<String, Status> {
         self.issuer.clone().ok_or_else(|| {
             Status::failed_precondition(
-                "this farm gives out no identity tokens, for it has no issuer: that takes coordinators \
-                 that were started with `--issuer URL`, and `stead keys publish`",
+                "identity tokens are not enabled on this farm: start the coordinators with \
+                 `--issuer URL`, then run `stead keys publish`",
             )
         })
     }
@@ -215,7 +223,9 @@ fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Resu
         return Err(invalid("the name `local` is reserved"));
     }
     if !(1_000..=GUEST_MS_MAX).contains(&ttl_ms) {
-        return Err(invalid("a token's holder is let in for a second to 15 minutes"));
+        return Err(invalid(
+            "the lifetime of the issuer's certificates must be between 1 second and 15 minutes",
+        ));
     }
     let keys = oidc::read_jwks(jwks).map_err(invalid)?;
     let audience = if audience.is_empty() { audience_of(pin) } else { audience };
@@ -223,10 +233,10 @@ fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Resu
 }
 
 fn none(why: &str) -> Status {
-    Status::permission_denied(format!("this job gets no identity token: {why}"))
+    Status::permission_denied(format!("cannot issue an identity token for this job: {why}"))
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {
-    tracing::error!(%error, "an identity token cannot be signed");
+    tracing::error!(%error, "cannot sign an identity token");
     Status::internal(error.to_string())
 }

@@ -129,7 +129,7 @@ impl Fleet for FleetService {
             }
             Some(since) => Proposal::Quarantine { agent, since, by },
             None if state.quarantine(&agent).is_some() => Proposal::LiftQuarantine { agent },
-            None => return Err(Status::not_found(format!("no agent `{agent}` is in quarantine"))),
+            None => return Err(Status::not_found(format!("agent `{agent}` is not quarantined"))),
         };
         self.replica.propose(proposal).await?;
         Ok(Response::new(v1::SetQuarantineResponse {}))
@@ -161,7 +161,7 @@ impl FleetService {
 }
 
 fn unknown(name: &str) -> Status {
-    Status::not_found(format!("no agent `{name}` is known: `stead agents` lists them"))
+    Status::not_found(format!("agent `{name}` not found: run `stead agents` to see all agents"))
 }
 
 fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {

@@ -173,7 +173,7 @@ impl Pipelines for PipelinesService {
         let submission = submission(access::run(&state, &caller, run, Right::Read)?.0);
         let parsed = self.parsed(submission).await;
         if let Err(error) = &parsed {
-            tracing::warn!(%run, %error, "a submission cannot be read");
+            tracing::warn!(%run, %error, "cannot read a submission");
         }
         let jobs = explain::explain(&state, &self.waits, run, parsed.as_deref().ok(), &job);
         if jobs.is_empty() && !job.is_empty() {
@@ -194,7 +194,8 @@ impl Pipelines for PipelinesService {
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
         if let Some((event, true)) = event_of(&row.definition) {
             let why = format!(
-                "the run is an import: `stead approve {event} --project {}` has its event tried again",
+                "cannot retry a source fetch job directly: run `stead approve {event} --project \
+                 {}` to retry its event",
                 permit.name()
             );
             return Err(Status::failed_precondition(why));
@@ -207,7 +208,7 @@ impl Pipelines for PipelinesService {
         if let Some(why) =
             vouched_in.and_then(|it| trust::withdrawn(&state, it, &parsed.submission))
         {
-            let why = format!("the run was vouched for, but {why}: submit it anew");
+            let why = format!("cannot retry this verified run because {why}: submit a new run");
             return Err(Status::failed_precondition(why));
         }
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());
@@ -228,7 +229,9 @@ impl Pipelines for PipelinesService {
         };
         if let Some(key) = of_unknown_attempt(&state, row).find(is_unsure) {
             return Err(Status::failed_precondition(format!(
-                "the call of `{key}` asks for `run_attempt`, and cannot be told which it had (its ids are too long, or the run is from before feature level 9): start a new run"
+                "cannot retry: the reusable workflow call `{key}` uses `run_attempt`, but its \
+                 original value was not recorded (the job ids are too long, or the run predates \
+                 feature level 9); start a new run"
             )));
         }
         // Of a run that goes on, `apply` knows whether it is this request's work.
@@ -237,8 +240,9 @@ impl Pipelines for PipelinesService {
             && let Some((job, to)) = retry::unexpected_deploy(&needs, &state, row, &repeated)
         {
             return Err(Status::failed_precondition(format!(
-                "a retry would repeat `{}`, which has succeeded in the environment `{to}`, and needs nothing that made the run fail; nothing was changed\n  \
-                 hint: `stead retry {run} --redeploy` does that",
+                "a retry would re-run `{}`, which already deployed to environment `{to}` and \
+                 does not depend on a failed job; nothing was changed\n  hint: run `stead retry \
+                 {run} --redeploy` to deploy again",
                 job.definition.name
             )));
         }
@@ -265,7 +269,8 @@ impl Pipelines for PipelinesService {
         {
             Err(ProposeError::Rejected(Rejection::RunGoesOn)) => {
                 let why = format!(
-                    "the run still goes on: wait for its end, or cancel it first; `stead explain {run}` says what it waits for"
+                    "the run is still in progress: wait for it to finish or cancel it; run \
+                     `stead explain {run}` to see what it is waiting for"
                 );
                 return Err(Status::failed_precondition(why));
             }
@@ -386,7 +391,7 @@ impl PipelinesService {
         match blocking(move || documents.facts(&digest)).await {
             Ok(Ok(facts)) => facts,
             Ok(Err(error)) => {
-                tracing::warn!(%run, %error, "a submission cannot be read");
+                tracing::warn!(%run, %error, "cannot read a submission");
                 Arc::default()
             }
             Err(_) => Arc::default(),
@@ -403,7 +408,7 @@ fn attempt<'a>(
     let (row, _) = access::run(state, caller, run, Right::Read)?;
     let job = state.job(id).filter(|job| job.run == run);
     let job = job.ok_or_else(|| {
-        Status::not_found(format!("`{run}` has no `{id}`; a retry plans some jobs anew"))
+        Status::not_found(format!("`{id}` not found in `{run}`; a retry gives some jobs new ids"))
     })?;
     match wanted.attempt {
         0 => Ok((row, job, Work { job: id, attempt: job.attempts })),
@@ -433,9 +438,7 @@ fn page<'a>(
 ) -> Result<(Vec<&'a Run>, String), Status> {
     let before = match request.page_token.as_str() {
         "" => u64::MAX,
-        token => {
-            token.parse().map_err(|_| Status::invalid_argument("`page_token` is none of ours"))?
-        }
+        token => token.parse().map_err(|_| Status::invalid_argument("invalid `page_token`"))?,
     };
     let size = convert::page_size(request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
     let one = request.project.as_str();

@@ -74,7 +74,8 @@ impl Projects for ProjectsService {
             && caller.role != Role::Admin
         {
             return Err(Status::permission_denied(
-                "a project's repositories and limits concern the others: an admin sets them",
+                "only an admin can change a project's repositories and limits, because they \
+                 affect other projects",
             ));
         }
         tracing::info!(%caller, project = %permit.name(), ?change, "project.change");
@@ -132,12 +133,18 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let rights = request.right().to_model().map(|right| Rights { right, vouch: request.vouch });
         if rights.is_none() && request.right != 0 {
-            return Err(Status::invalid_argument("`right` is none that this version knows"));
+            return Err(Status::invalid_argument(
+                "`right` has a value that this coordinator version does not support",
+            ));
         }
         let v1::SetGrantRequest { client, project: of, dry_run, .. } = request;
         let project = match of.as_str() {
             ANY if manages(&state, &caller, ANY) => None,
-            ANY => return Err(Status::permission_denied("grants for all projects are an admin's")),
+            ANY => {
+                return Err(Status::permission_denied(
+                    "only an admin can change grants that apply to all projects",
+                ));
+            }
             one => {
                 Some(access::permit(&state, &caller, &name(one)?, Right::Manage)?.project()?.key())
             }
@@ -154,7 +161,8 @@ impl Projects for ProjectsService {
         {
             // It would keep the name from whoever is to join with it.
             return Err(Status::permission_denied(
-                "nobody has joined under this name: let them first, or ask an admin for the grant",
+                "no user has joined under this name: have the user join first, or ask an admin \
+                 to add the grant",
             ));
         }
         let by = caller.principal()?;
@@ -265,16 +273,17 @@ impl ProjectsService {
     ) -> Result<NewValue, Status> {
         let wrong = match kind {
             _ if !name.rsplit('/').next().is_some_and(is_entry_name) => {
-                "a name has letters, digits and `_`, and no digit first"
+                "a name can contain only letters, digits and `_`, and cannot start with a digit"
             }
-            _ if text.len() > VALUE_BYTES_MAX => "a value has 48 KiB at most",
+            _ if text.len() > VALUE_BYTES_MAX => "the value is larger than the limit of 48 KiB",
             _ if text.contains('\0') => {
-                "no environment holds a NUL byte: encode it, as by `base64`"
+                "the value contains a NUL byte, which environment variables cannot hold: encode \
+                 it, for example with `base64`"
             }
             ValueKind::Secret if text.is_empty() => {
-                "the secret is empty: give its value, or remove it"
+                "the secret is empty: provide a value, or remove the secret"
             }
-            ValueKind::Variable if trusted_only => "only secrets can be for trusted runs alone",
+            ValueKind::Variable if trusted_only => "only secrets can be restricted to trusted runs",
             ValueKind::Secret | ValueKind::Variable => "",
         };
         if !wrong.is_empty() {
@@ -328,7 +337,7 @@ fn change(request: v1::ChangeProjectRequest) -> Result<ProjectChange, Status> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         let is_whole = repository.contains('/') && !repository.split('/').any(str::is_empty);
         if !is_whole || !repository.chars().all(allowed) {
-            return Err(Status::invalid_argument("a repository is named `OWNER/NAME`"));
+            return Err(Status::invalid_argument("invalid repository name: expected `OWNER/NAME`"));
         }
         repository.make_ascii_lowercase();
     }
@@ -336,7 +345,7 @@ fn change(request: v1::ChangeProjectRequest) -> Result<ProjectChange, Status> {
     let is_full = |it: &String| it.starts_with("refs/heads/") || it.starts_with("refs/tags/");
     if !trusted_refs.iter().flatten().all(is_full) {
         return Err(Status::invalid_argument(
-            "a trusted ref begins with `refs/heads/` or `refs/tags/`",
+            "a trusted ref must start with `refs/heads/` or `refs/tags/`",
         ));
     }
     let v1::ProjectLimits { slots, queued, requests, kept } = request.limits.unwrap_or_default();
@@ -387,7 +396,10 @@ fn name(text: &str) -> Result<ProjectName, Status> {
 fn check_environment(state: &State, project: &Project, name: &str) -> Result<(), Status> {
     let name = name.to_lowercase();
     let unknown = || {
-        format!("project `{}` has no environment `{name}`: `stead environment list`", project.name)
+        format!(
+            "project `{}` has no environment `{name}`: see `stead environment list`",
+            project.name
+        )
     };
     state.environment(project.id, &name).map(drop).ok_or_else(|| Status::not_found(unknown()))
 }

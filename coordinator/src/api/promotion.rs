@@ -190,7 +190,8 @@ impl v1::promotion_server::Promotion for PromotionService {
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
         if (request.project.is_empty() || request.seal) && caller.role != Role::Admin {
             return Err(Status::permission_denied(
-                "the trail of the whole farm is an admin's, and so is sealing: say `--project`",
+                "only an admin can read the whole farm's audit trail or seal it: pass \
+                 `--project` to read one project's records",
             ));
         }
         let project = match request.project.as_str() {
@@ -219,16 +220,24 @@ impl v1::promotion_server::Promotion for PromotionService {
         let project = tenancy
             .ok_or_else(|| {
                 Status::permission_denied(
-                    "the runs of strangers, and of a forge's own CI, get no releases",
+                    "untrusted runs and jobs of a forge's own CI cannot use releases",
                 )
             })?
             .project;
         let number = match request.get_ref().release.as_str() {
-            "" => state.request_of(lease.work.job).map(|it| it.1.release).filter(|it| *it > 0).ok_or_else(|| {
-                Status::not_found("the job deploys no release: give it an `environment` and `x-steading: {release: NAME}`, or the step `release`")
-            })?,
+            "" => state
+                .request_of(lease.work.job)
+                .map(|it| it.1.release)
+                .filter(|it| *it > 0)
+                .ok_or_else(|| {
+                    Status::not_found(
+                        "the job does not deploy a release: set `environment` and `x-steading: \
+                         {release: NAME}` on the job, or set `release` on the step",
+                    )
+                })?,
             named => {
-                let (number, it) = state.find_release(project, Some(run.id), named).map_err(Status::not_found)?;
+                let (number, it) =
+                    state.find_release(project, Some(run.id), named).map_err(Status::not_found)?;
                 state.check_fetch(lease.work.job, it).map_err(Status::failed_precondition)?;
                 number
             }
@@ -275,7 +284,12 @@ impl v1::promotion_server::Promotion for PromotionService {
 impl PromotionService {
     /// The state as the group has it, once it may have environments.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(&self.0.replica, LEVEL_SIXTH, "knows no environments and releases").await
+        access::current_at(
+            &self.0.replica,
+            LEVEL_SIXTH,
+            "does not support environments and releases",
+        )
+        .await
     }
 
     async fn permit(
@@ -314,7 +328,10 @@ impl PromotionService {
                 })
                 .await
         {
-            tracing::warn!(%by, why = status.message(), lost = lost.message(), "a refusal is not counted");
+            tracing::warn!(
+                %by, why = status.message(), lost = lost.message(),
+                "cannot record a refused request in the audit trail"
+            );
         }
         answer.map(Response::new)
     }

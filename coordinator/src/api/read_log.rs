@@ -33,11 +33,11 @@ const READ_BYTES: usize = 128 << 10;
 const SENT_MAX: usize = 2;
 
 /// Why nothing is left of an attempt without a result.
-const NOTHING_KEPT: &str = "it ended without a result, and nothing of its log is left: it had \
-                            printed nothing, or the coordinator that had it is lost or away";
+const NOTHING_KEPT: &str = "no log is available: the attempt ended without a result, and either \
+     it printed nothing or the coordinator that had the log is unavailable";
 
 /// The same of one that was cancelled: as a rule before its turn at its agent.
-const CANCELLED: &str = "it was cancelled, and no log of it is kept";
+const CANCELLED: &str = "no log is available: the attempt was cancelled";
 
 /// One client that reads the log of one job.
 #[derive(Debug)]
@@ -87,7 +87,8 @@ impl LogReader {
         {
             let state = replica.view();
             let row = state.job(job).filter(|row| row.run == run);
-            let row = row.ok_or_else(|| Status::not_found(format!("`{run}` has no `{job}`")))?;
+            let row =
+                row.ok_or_else(|| Status::not_found(format!("`{job}` not found in `{run}`")))?;
             if let Some(attempt) = first.filter(|attempt| *attempt > row.attempts) {
                 return Err(Status::not_found(format!("`{job}` has no attempt {attempt}")));
             }
@@ -159,11 +160,12 @@ impl LogReader {
             let is_cancelled =
                 job.outcome().is_some_and(|it| it.conclusion == Conclusion::Cancelled);
             let why = match self.kept {
-                _ if had_some => "its log was removed from the store, which was full or lost it",
+                _ if had_some => "the log is no longer available: the store evicted or lost it",
                 Some(None) if job.attempts == attempt && is_cancelled => CANCELLED,
                 Some(None) => NOTHING_KEPT,
                 _ if self.no_result.is_some() => {
-                    "its result, which names its log, was lost from the store"
+                    "the log is no longer available: the job result that references it is \
+                     missing from the store"
                 }
                 _ => "",
             };
@@ -175,7 +177,7 @@ impl LogReader {
             let steps = blobs.iter().filter(|(stream, _)| !self.told && **stream != JOB_LOG_STREAM);
             let short = steps.filter(|(stream, blob)| sent(stream) < blob.size);
             for stream in Vec::from_iter(short.map(|(stream, _)| *stream)) {
-                let why = "the log of a step was removed from the store, which was full or lost it";
+                let why = "a step's log is no longer available: the store evicted or lost it";
                 if !self.tell(sender, stream, why).await {
                     return Ok(());
                 }

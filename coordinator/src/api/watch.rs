@@ -87,7 +87,7 @@ impl Watcher {
             self.changes.mark_unchanged();
             let state = self.replica.view();
             let Some(row) = state.run(self.run) else {
-                let gone = Status::not_found(format!("`{}` was retired", self.run));
+                let gone = Status::not_found(format!("`{}` was deleted by retention", self.run));
                 // The client is gone as well.
                 let _ = sender.send(Err(gone)).await;
                 return;

@@ -78,7 +78,8 @@ impl Connections {
                     || state.is_denied(&serial_subject(&certified.serial))
             });
             if denied {
-                tracing::info!(address = %peer.address, "a denied member was cut off");
+                tracing::info!(address = %peer.address, "closed the connection of a denied \
+                     identity");
                 peer.close.cancel();
             } else if *was_good && !is_good(peer) {
                 peer.close.cancel();

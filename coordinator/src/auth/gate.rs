@@ -44,19 +44,19 @@ impl Gate {
         let path = request.uri().path();
         let Some(who) = who(path).filter(|_| self.trust != Trust::Door || is_of_the_door(path))
         else {
-            return Err(Status::unimplemented(format!("there is no method `{path}`")));
+            return Err(Status::unimplemented(format!("unknown method `{path}`")));
         };
         let role = caller.as_ref().map(|caller| caller.role);
         // Within one machine replicas show no certificates to each other.
         let everything = self.trust == Trust::Local && caller == Some(Caller::local());
         if !everything && !who.includes(role) {
             return Err(match &caller {
-                None => Status::unauthenticated("without a certificate nobody may call this"),
+                None => Status::unauthenticated("this method requires a client certificate"),
                 Some(caller) => {
                     tracing::info!(%caller, path, "call refused");
                     Status::permission_denied(match who == ADMINS {
-                        true => format!("`{caller}` may not call this: it takes an admin"),
-                        false => format!("`{caller}` may not call `{path}`"),
+                        true => format!("`{caller}` is not allowed to do this: only an admin is"),
+                        false => format!("`{caller}` is not allowed to call `{path}`"),
                     })
                 }
             });
@@ -68,7 +68,7 @@ impl Gate {
             })
         {
             return Err(Reason::TryAnotherCoordinator
-                .status("this coordinator cannot use the object store: ask another one"));
+                .status("this coordinator cannot use the object store: try another coordinator"));
         }
         if let Some(caller) = caller {
             request.extensions_mut().insert(caller);
@@ -105,8 +105,9 @@ impl Gate {
             }
         }
         let asked = behalf.to_str().ok().and_then(Caller::read);
-        let asked = asked
-            .ok_or_else(|| Status::invalid_argument(format!("`{ON_BEHALF_OF}` is not ROLE/ID")))?;
+        let asked = asked.ok_or_else(|| {
+            Status::invalid_argument(format!("invalid `{ON_BEHALF_OF}`: expected ROLE/ID"))
+        })?;
         match state.denial(&subject(asked.role, &asked.id)) {
             Some(denial) => Err(denied(denial)),
             None => Ok(Some(asked)),
@@ -134,10 +135,13 @@ impl Gate {
         if state.member(role, id).is_some_and(|member| member.key != shown.key.0) {
             return Err(match self.replica.standing().borrow().leads {
                 true => Status::permission_denied(format!(
-                    "the name belongs to another key by now: take another name, or this one back with a token of \
-                     `stead token create --role {role} --name {id}`"
+                    "this name now belongs to a different key: join under another name, or \
+                     reclaim this name with a token from `stead token create --role {role} \
+                     --name {id}`"
                 )),
-                false => Status::unavailable("the name may belong to another key: ask the leader"),
+                false => Status::unavailable(
+                    "this name may now belong to a different key: try the leader",
+                ),
             });
         }
         // Who was removed is told so, and is of no more use: neither is its certificate
@@ -181,12 +185,15 @@ const UNDER_WAY_MS: u64 = 2_000;
 
 /// A guest has its name beside whoever else has it, and for no longer than its certificate says.
 fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Status> {
-    const OVER: &str = "the certificate has expired: it takes a new identity token to get another";
+    const OVER: &str = "the certificate has expired: log in again with a new identity token";
     if path == RENEWS {
-        Err(Status::permission_denied("what was given for an identity token is not renewed"))
+        Err(Status::permission_denied(
+            "a certificate obtained with an identity token cannot be renewed",
+        ))
     } else if path == "/steading.v1.Visits/Invite" {
         Err(Status::permission_denied(
-            "what was given for an identity token begins no session, which would outlast it",
+            "a certificate obtained with an identity token cannot start a web session, because \
+             the session would outlive the certificate",
         ))
     } else if shown.not_after.plus_ms(UNDER_WAY_MS) <= now {
         Err(Status::unauthenticated(OVER))
@@ -214,15 +221,17 @@ const TOLD_THAT_THEY_LEFT: [&str; 2] =
 fn denied(denial: &Denial) -> Status {
     let why = match denial.reason.as_str() {
         REMOVED => {
-            "the agent was removed, and may come back under another name only, with a new token"
+            "the agent was removed, and can rejoin only under a different name with a new join \
+             token"
         }
-        _ => "an admin can take that back with `stead allow`",
+        _ => "an admin can restore it with `stead allow`",
     };
-    Status::permission_denied(format!("this member's access was revoked: {why}"))
+    Status::permission_denied(format!("access for this identity was revoked: {why}"))
 }
 
 fn gone() -> Status {
-    Reason::TryAnotherCoordinator.status("this coordinator is not of the group: ask another one")
+    Reason::TryAnotherCoordinator
+        .status("this coordinator is not a member of the cluster: try another coordinator")
 }
 
 impl Middleware for Gate {

@@ -98,7 +98,7 @@ impl Caller {
     pub(crate) fn speaks_for(&self, name: &str) -> Result<(), Status> {
         match self.agent() {
             Some(agent) if agent != name => Err(Status::permission_denied(format!(
-                "agent `{agent}` speaks for itself only, not for `{name}`"
+                "agent `{agent}` cannot act on behalf of `{name}`"
             ))),
             Some(_) | None => Ok(()),
         }
@@ -162,7 +162,7 @@ impl Caller {
 /// UNAUTHENTICATED where the request came around it.
 pub(crate) fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>();
-    caller.cloned().ok_or_else(|| Status::unauthenticated("it is not known who asks"))
+    caller.cloned().ok_or_else(|| Status::unauthenticated("the request is not authenticated"))
 }
 
 /// The directory that a calling coordinator's certificate names; `None` where the caller
@@ -177,7 +177,7 @@ pub(crate) fn coordinator<T>(request: &Request<T>) -> Result<Option<String>, Sta
         Role::Coordinator => Ok(Some(caller.id)),
         Role::Admin if caller == Caller::local() => Ok(None),
         Role::Admin | Role::Agent | Role::Client => {
-            Err(Status::permission_denied("only a coordinator may say this"))
+            Err(Status::permission_denied("only a coordinator can call this method"))
         }
     }
 }

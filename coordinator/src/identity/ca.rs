@@ -59,7 +59,10 @@ impl Asked {
     /// It is none, or its signature is not of its key.
     pub(crate) fn read(csr: &[u8]) -> anyhow::Result<Self> {
         if csr.len() > REQUEST_BYTES_MAX {
-            bail!("it has {} bytes, at most {REQUEST_BYTES_MAX} are allowed", csr.len());
+            bail!(
+                "the request is too large: {} bytes, the limit is {REQUEST_BYTES_MAX}",
+                csr.len()
+            );
         }
         let der = CertificateSigningRequestDer::from(csr);
         let request = CertificateSigningRequestParams::from_der(&der)?;
@@ -92,7 +95,8 @@ impl Ca {
     /// The files cannot be read, or key and certificate do not belong together.
     pub(crate) fn given(certificate: &Path, key: &Path, cluster: &str) -> anyhow::Result<Self> {
         let read = |path: &Path| {
-            std::fs::read_to_string(path).with_context(|| format!("read `{}`", path.display()))
+            std::fs::read_to_string(path)
+                .with_context(|| format!("cannot read `{}`", path.display()))
         };
         Self::from_pem(&read(key)?, &read(certificate)?, cluster)
     }
@@ -109,18 +113,19 @@ impl Ca {
     }
 
     fn from_pem(key: &str, certificates: &str, cluster: &str) -> anyhow::Result<Self> {
-        let key = KeyPair::from_pem(key).context("read the CA's key")?;
+        let key = KeyPair::from_pem(key).context("cannot parse the CA key")?;
         let chain: Vec<CertificateDer<'static>> =
             CertificateDer::pem_slice_iter(certificates.as_bytes())
                 .collect::<Result<_, _>>()
-                .context("read the CA's certificate")?;
+                .context("cannot parse the CA certificate")?;
         let Some(own) = chain.first() else {
-            bail!("there is no certificate of the CA");
+            bail!("no CA certificate found");
         };
         if SpkiHash::of(own)? != SpkiHash::of_key(&key.subject_public_key_info()) {
-            bail!("the CA's certificate is not of its key");
+            bail!("the CA certificate does not match the CA key");
         }
-        let issuer = Issuer::from_ca_cert_der(own, key).context("read the CA's certificate")?;
+        let issuer =
+            Issuer::from_ca_cert_der(own, key).context("cannot parse the CA certificate")?;
         Ok(Self { issuer, cluster: cluster.to_owned(), chain })
     }
 

@@ -64,13 +64,14 @@ impl JoinService {
         let role = self.role_of(&request.token_id, &secret)?;
         if request.is_login && matches!(role, Role::Agent | Role::Coordinator) {
             return Err(Status::permission_denied(format!(
-                "the token is for `stead {role} --join`; to log in takes one of `stead token create \
-                 --role client`, or `--role admin`"
+                "this join token is for `stead {role} --join`; to log in, use a token from \
+                 `stead token create --role client` or `--role admin`"
             )));
         }
         if request.is_agent && matches!(role, Role::Client | Role::Admin) {
             return Err(Status::permission_denied(
-                "the token is for `stead login`; an agent takes one of `stead token create --role agent`",
+                "this join token is for `stead login`; an agent requires a token from `stead \
+                 token create --role agent`",
             ));
         }
         let authority = self.requested_authority(role, &request)?;
@@ -84,14 +85,15 @@ impl JoinService {
             ProposeError::Rejected(Rejection::MemberDiffers) => {
                 let name = if request.name.is_empty() { "NAME" } else { &request.name };
                 Status::already_exists(format!(
-                    "there is already a member `{name}`, with another key: if this is the same machine, installed anew, join with a token \
-                     that is bound to the name (`stead token create --role {role} --name {name}`), \
-                     else choose another `--name`"
+                    "the name `{name}` is already in use with a different key: choose another \
+                     `--name`, or, if this is the same machine after a reinstall, join with a \
+                     token that is bound to the name (`stead token create --role {role} --name \
+                     {name}`)"
                 ))
             }
             ProposeError::Rejected(Rejection::Denied) => Status::permission_denied(
-                "this name was removed or denied: choose another `--name`, or ask an admin, who \
-                 sees why with `stead deny --list`",
+                "this name was removed or denied: choose another `--name`, or ask an admin to \
+                 check `stead deny --list`",
             ),
             error => error.into(),
         })?;
@@ -99,13 +101,16 @@ impl JoinService {
             Effect::Redeemed { role, name } => Some((role, name)),
             _ => None,
         });
-        let (role, name) =
-            redeemed.ok_or_else(|| Status::internal("a token was redeemed without an answer"))?;
+        let (role, name) = redeemed
+            .ok_or_else(|| Status::internal("redeeming the join token returned no result"))?;
         let authority = match authority {
             Some(authority) => self.certify(credentials, &authority, &name).await?,
             None => Vec::new(),
         };
-        tracing::info!(token = request.token_id, %role, name, key = %asked.key, "member joined");
+        tracing::info!(
+            token = request.token_id, %role, name, key = %asked.key,
+            "identity joined the farm"
+        );
         self.answer(credentials, &asked, role, &name, authority)
     }
 
@@ -135,7 +140,9 @@ impl JoinService {
         let address = address_of(request);
         match self.limiter.may_try(address) {
             true => Ok(address),
-            false => Err(Status::resource_exhausted("too many tokens failed: try again later")),
+            false => {
+                Err(Status::resource_exhausted("too many failed join attempts; try again later"))
+            }
         }
     }
 
@@ -151,7 +158,8 @@ impl JoinService {
         match token {
             Some(token) if right && is_denied(&token.definition.by) => {
                 Err(Status::permission_denied(
-                    "the admin who made this token was denied since: ask another for a new one",
+                    "the admin who created this join token has since been denied: ask another \
+                     admin for a new token",
                 ))
             }
             Some(token) if right => Ok(token.definition.role),
@@ -179,11 +187,12 @@ impl JoinService {
                 Ok(Some(authority))
             }
             (Role::Coordinator, true) => Err(invalid(
-                "the token is for a coordinator: use it with `stead coordinator --join`",
+                "this join token is for a coordinator: use it with `stead coordinator --join`",
             )),
             (Role::Agent | Role::Client | Role::Admin, true) => Ok(None),
             (Role::Agent | Role::Client | Role::Admin, false) => Err(invalid(
-                "the token makes no coordinator: `stead token create --role coordinator`",
+                "this join token is not for a coordinator: create one with `stead token create \
+                 --role coordinator`",
             )),
         }
     }
@@ -257,8 +266,8 @@ impl Join for JoinService {
 
     #[tracing::instrument(name = "member.exchange", skip_all)]
     async fn exchange(&self, request: Request<v1::ExchangeRequest>) -> Answer<v1::Credentials> {
-        const NOBODY: &str =
-            "the identity token stands for nobody here: the coordinator's log tells an admin why";
+        const NOBODY: &str = "the identity token was not accepted: an admin can find the reason \
+             in the coordinator's log";
         let (address, credentials) = (address_of(&request), self.secured.required()?);
         // Nobody guesses a signature, and many repositories share a runner's address: who fails often
         // troubles neither the leader nor the log, and shuts nobody out.
@@ -281,11 +290,13 @@ impl Join for JoinService {
         let caller = auth::caller(&request)?;
         let credentials = self.secured.required()?;
         let Some(shown) = &caller.certified else {
-            return Err(refused("only a certificate is renewed"));
+            return Err(refused("renewal requires an existing certificate"));
         };
         let asked = read(&request.get_ref().csr)?;
         if asked.key != shown.key {
-            return Err(invalid("the request is not of the certificate's key"));
+            return Err(invalid(
+                "the signing request's key does not match the current certificate",
+            ));
         }
         let (role, name) = (caller.role, caller.id.as_str());
         let key = asked.key.0;
@@ -315,7 +326,7 @@ fn address_of<T>(request: &Request<T>) -> IpAddr {
 }
 
 fn read(csr: &[u8]) -> Result<Asked, Status> {
-    Asked::read(csr).map_err(|error| invalid(format!("`csr` cannot be used: {error}")))
+    Asked::read(csr).map_err(|error| invalid(format!("invalid `csr`: {error}")))
 }
 
 /// SHA-256. Enough for a secret that nobody can guess.
@@ -324,6 +335,6 @@ pub(super) fn hash(bytes: &[u8]) -> [u8; 32] {
 }
 
 pub(super) fn internal(error: impl std::fmt::Display) -> Status {
-    tracing::error!(%error, "an identity cannot be made");
+    tracing::error!(%error, "cannot issue a certificate or join token");
     Status::internal(error.to_string())
 }

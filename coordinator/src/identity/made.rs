@@ -50,7 +50,7 @@ impl Credentials {
             pin,
         };
         let Wanted { role, pool, name, uses, ttl_ms, by } = wanted;
-        tracing::info!(token = token.id, %role, %by, "token made");
+        tracing::info!(token = token.id, %role, %by, "join token created");
         let (id, secret) = (token.id.clone(), hash(token.secret.as_bytes()));
         let new = NewToken { id, secret, role, pool, name, uses, ttl_ms, by };
         replica.propose(Proposal::CreateToken { token: new }).await?;
@@ -77,7 +77,11 @@ impl Deadlines {
         }
         let state = replica.view();
         for id in self.over(&state, token_time(&state), Instant::now()) {
-            tracing::info!(token = id, "token ended by the leader's clock: the log's is ahead");
+            tracing::info!(
+                token = id,
+                "revoking a join token that expired by the leader's clock; the time in the Raft \
+                 log is ahead"
+            );
             if replica.propose(Proposal::RevokeToken { id }).await.is_err() {
                 return;
             }

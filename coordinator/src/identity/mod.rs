@@ -84,7 +84,8 @@ impl Secured {
 
     /// For a call that cannot be answered without them.
     fn required(&self) -> Result<&Credentials, tonic::Status> {
-        let why = "this coordinator listens on this machine only: start it with --listen https://HOST:PORT";
+        let why = "this coordinator accepts only local connections: start it with --listen \
+             https://HOST:PORT";
         self.get().ok_or_else(|| tonic::Status::failed_precondition(why))
     }
 
@@ -95,7 +96,8 @@ impl Secured {
     /// What is there cannot be used, or nothing can be written.
     pub(crate) fn open(&self, data_dir: &Path, given: Option<&GivenCa>) -> anyhow::Result<()> {
         if self.0.get().is_none() {
-            let opened = Credentials::open(data_dir, given).context("open the identity")?;
+            let opened = Credentials::open(data_dir, given)
+                .context("cannot load the coordinator's identity")?;
             // Whoever was first made the same of the same files.
             let _ = self.0.set(opened);
         }
@@ -106,7 +108,8 @@ impl Secured {
 impl Credentials {
     fn open(data_dir: &Path, given: Option<&GivenCa>) -> anyhow::Result<Self> {
         let path = node_file(data_dir);
-        let text = std::fs::read(&path).with_context(|| format!("read `{}`", path.display()))?;
+        let text =
+            std::fs::read(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
         let node: Node = serde_json::from_slice(&text)?;
         let ca = match given {
             Some(given) => Ca::given(&given.certificate, &given.key, &node.cluster_id)?,
@@ -164,17 +167,19 @@ impl Credentials {
             if replica.standing().borrow().leads
                 && let Err(error) = credentials.renew_authority(SystemTime::now())
             {
-                tracing::error!(%error, "the coordinator's CA was not renewed");
+                tracing::error!(%error, "cannot renew the coordinator's CA");
             }
             let bundle = credentials.bundle(&state);
             if told.as_ref() != Some(&bundle) {
                 match credentials.believe(&bundle) {
                     Ok(()) => told = Some(bundle),
-                    Err(error) => tracing::error!(%error, "the CAs cannot be taken over"),
+                    Err(error) => {
+                        tracing::error!(%error, "cannot update the trusted CA certificates")
+                    }
                 }
             }
             if let Err(error) = credentials.renew_own() {
-                tracing::error!(%error, "the coordinator's certificate was not renewed");
+                tracing::error!(%error, "cannot renew the coordinator's certificate");
             }
         }
     }
@@ -185,7 +190,7 @@ impl Credentials {
         let ca = self.ca.load_full();
         let chain: Vec<Vec<u8>> = ca.chain().iter().map(|one| one.to_vec()).collect();
         if let Err(error) = replica.propose(add_authority(&self.storage_id, chain)).await {
-            tracing::debug!(%error, "the CA is not known yet");
+            tracing::debug!(%error, "cannot register the coordinator's CA with the cluster yet");
         }
     }
 
@@ -314,7 +319,10 @@ pub async fn join_cluster(
     let joined = tls::join(endpoints, token, storage_id, &dir, request_for(&key)?).await?;
     let id = joined.identity.current().certified.id.clone();
     if id.role() != Role::Coordinator || joined.authority.is_empty() {
-        anyhow::bail!("the token makes no coordinator: `stead token create --role coordinator`");
+        anyhow::bail!(
+            "this join token is not for a coordinator: create one with `stead token create \
+             --role coordinator`"
+        );
     }
     Ca::store(&ca_dir, &joined.authority)?;
     Ok(joined.identity)

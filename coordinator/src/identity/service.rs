@@ -34,7 +34,7 @@ impl Identities for IdentitiesService {
         let role = request.role().to_model().ok_or_else(|| invalid("`role` is missing"))?;
         let within = |what: &str, given: u64, max: u64| match (1..=max).contains(&given) {
             true => Ok(()),
-            false => Err(invalid(format!("`{what}` is {given}, want 1 to {max}"))),
+            false => Err(invalid(format!("invalid `{what}`: expected 1 to {max}, found {given}"))),
         };
         within("uses", request.uses.into(), TOKEN_USES_MAX.into())?;
         within("ttl_ms", request.ttl_ms, TOKEN_MS_MAX)?;
@@ -75,11 +75,11 @@ impl Identities for IdentitiesService {
         let (by, id) = (auth::principal(&request)?, request.into_inner().id);
         match self.replica.propose(Proposal::RevokeToken { id: id.clone() }).await {
             Err(ProposeError::Rejected(Rejection::TokenUnknown)) => {
-                return Err(Status::not_found(format!("there is no token `{id}`, or no more")));
+                return Err(Status::not_found(format!("join token `{id}` not found")));
             }
             proposed => drop(proposed?),
         }
-        tracing::info!(token = id, %by, "token revoked");
+        tracing::info!(token = id, %by, "join token revoked");
         Ok(Response::new(v1::RevokeTokenResponse {}))
     }
 
@@ -87,7 +87,9 @@ impl Identities for IdentitiesService {
         let (by, caller) = (auth::principal(&request)?, auth::caller(&request)?);
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
         let unknown = || {
-            refused(format!("there is no `{subject}`: `stead cluster status` has their numbers"))
+            refused(format!(
+                "`{subject}` not found: run `stead cluster status` to see the coordinator ids"
+            ))
         };
         let certified = self.as_certified(&subject).await?.ok_or_else(unknown)?;
         let key = self.key(&certified)?;
@@ -99,12 +101,14 @@ impl Identities for IdentitiesService {
                 || serial.as_ref() == Some(&key)
             {
                 return Err(refused(format!(
-                    "`{subject}` is you, and could not take it back: say --force if that is meant. `stead allow` is \
-                     then for another admin, or on a coordinator's machine with `--coordinator unix:DIR/admin.sock`"
+                    "`{subject}` is your own identity, so you could not undo this: pass --force \
+                     to deny it anyway. Undoing it requires another admin to run `stead allow`, \
+                     or running that on a coordinator's machine with `--coordinator \
+                     unix:DIR/admin.sock`"
                 )));
             }
         }
-        tracing::info!(subject, %by, reason, "member denied");
+        tracing::info!(subject, %by, reason, "identity denied");
         self.replica.propose(Proposal::Deny { subject: key, reason, by }).await?;
         Ok(Response::new(v1::DenyResponse {}))
     }
@@ -116,10 +120,11 @@ impl Identities for IdentitiesService {
         let is_it = |name: &str| steading_core::subject(Role::Agent, name) == key;
         if self.replica.view().agents().any(|it| it.removed && is_it(&it.definition.name)) {
             return Err(refused(format!(
-                "`{subject}` was removed, and may come back under another name only, with a new token"
+                "`{subject}` was removed, and can rejoin only under a different name with a new \
+                 join token"
             )));
         }
-        tracing::info!(subject, %by, "denial taken back");
+        tracing::info!(subject, %by, "denial lifted");
         self.replica.propose(Proposal::Allow { subject: key }).await?;
         Ok(Response::new(v1::AllowResponse {}))
     }
@@ -162,11 +167,11 @@ impl IdentitiesService {
         let votes = is_me || state.replica_by_storage(id.id()).is_some_and(|row| !row.removed);
         if id.role() == Role::Coordinator && votes {
             return Err(refused(format!(
-                "`{text}` is a coordinator of this group: all whose certificates it signed would \
-                 be kept out with it, agents and admins too. Take it out with `stead cluster \
-                 remove`, and deny it then. With --force it is denied at once; `stead allow` takes \
-                 that back, on the machine of another coordinator with \
-                 `--coordinator unix:DIR/admin.sock`"
+                "`{text}` is a coordinator of this cluster: denying it also locks out every \
+                 agent, user and admin whose certificate it signed. Remove it with `stead \
+                 cluster remove` first, or pass --force to deny it immediately. To undo a \
+                 denial, run `stead allow` on another coordinator's machine with `--coordinator \
+                 unix:DIR/admin.sock`"
             )));
         }
         let is_known = state.member(id.role(), id.id()).is_some()
@@ -176,13 +181,14 @@ impl IdentitiesService {
         match roles.into_iter().find(|role| state.member(*role, id.id()).is_some()) {
             _ if is_known => Ok(()),
             Some(role) => Err(refused(format!(
-                "`{name}` is no {}, and would stay in: say `{role}/{name}`, or --force if another one is meant",
+                "`{name}` does not have the {} role, so this denial would not block it: use \
+                 `{role}/{name}`, or pass --force if you mean a different identity",
                 id.role(),
                 name = id.id()
             ))),
             None => Err(refused(format!(
-                "no {} of the name `{}` has a certificate: correct it, or deny it all the same \
-                 with --force, as for the guests of an issuer that was removed",
+                "no {} named `{}` has a certificate: check the name, or pass --force to deny it \
+                 anyway, for example for clients of a removed issuer",
                 id.role(),
                 id.id()
             ))),
@@ -195,7 +201,9 @@ impl IdentitiesService {
             let digits = !serial.is_empty() && serial.bytes().all(|byte| byte.is_ascii_hexdigit());
             return match digits {
                 true => Ok(serial_subject(&serial.to_ascii_lowercase())),
-                false => Err(invalid(format!("`{text}` is no serial number: want serial:HEX"))),
+                false => {
+                    Err(invalid(format!("invalid serial number `{text}`: expected serial:HEX")))
+                }
             };
         }
         self.member(text).map(|id| subject(id.role(), id.id()))
@@ -209,18 +217,22 @@ impl IdentitiesService {
         let id: SpiffeId = whole.parse().map_err(|error| {
             if !text.contains('/') {
                 return invalid(format!(
-                    "say which `{text}`: `client/{text}`, `admin/{text}` or `agent/{text}`"
+                    "`{text}` is missing a role: use `client/{text}`, `admin/{text}` or \
+                     `agent/{text}`"
                 ));
             }
             invalid(format!(
-                "`{text}` names no member: {error}; say `agent/NAME`, `client/NAME` or `admin/NAME`"
+                "invalid identity `{text}`: {error}; expected `agent/NAME`, `client/NAME` or \
+                 `admin/NAME`"
             ))
         })?;
         if self.cluster().is_some_and(|cluster| cluster != id.cluster()) {
-            return Err(invalid(format!("`{text}` is of another cluster")));
+            return Err(invalid(format!("`{text}` belongs to a different cluster")));
         }
         if auth::is_reserved(id.id()) {
-            return Err(invalid("who is on the machine cannot be denied"));
+            return Err(invalid(
+                "the identity of local users on the coordinator's machine cannot be denied",
+            ));
         }
         Ok(id)
     }

@@ -125,7 +125,8 @@ fn prepare(
     let document = parsed.submission.to_bytes();
     let blobs = sealed.as_deref().into_iter().chain([document.as_slice()]);
     let digests = documents.put_many(blobs)?;
-    let digest = digests.last().copied().ok_or_else(|| Status::internal("nothing was stored"))?;
+    let digest =
+        digests.last().copied().ok_or_else(|| Status::internal("the store returned no digest"))?;
     let run = NewRun {
         request: Request { project, principal, id: request_id, body },
         name: parsed.pipeline.title().to_owned(),
@@ -180,7 +181,7 @@ pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, 
         Ok(found) => found,
         Err(BlobsError::Origin(error)) => return Err(error.into()),
         Err(BlobsError::Tree(error @ TreeError::Malformed { .. })) => {
-            return Err(Status::invalid_argument(format!("`source_digest`: {error}")));
+            return Err(Status::invalid_argument(format!("invalid `source_digest`: {error}")));
         }
         Err(error) => return Err(Status::internal(error.to_string())),
     };
@@ -192,8 +193,9 @@ pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, 
     });
     let at = at.filter(|_| walked.is_ok()).unwrap_or_else(|| "a directory".to_owned());
     Err(Status::failed_precondition(format!(
-        "blob `{first}` of the source is missing ({at}): submit again, which brings it. If it goes missing again \
-         and `stead status` finds nothing, the store is too small for the sources of all open runs: raise `store_bytes_max`, or enlarge its disk"
+        "source blob `{first}` ({at}) is missing: submit again to upload it. If this keeps \
+         happening and `stead status` reports no problem, the store is too small for the \
+         sources of all active runs: raise `store_bytes_max` or use a larger disk"
     )))
 }
 
@@ -211,7 +213,7 @@ async fn propose(replica: &Replica, run: NewRun, planned: Planned) -> Result<Run
         Effect::Admitted { run, .. } => Some(*run),
         _ => None,
     });
-    let run = run.ok_or_else(|| Status::internal("the run was admitted without an answer"))?;
+    let run = run.ok_or_else(|| Status::internal("admitting the run returned no result"))?;
     while let Some(jobs) = chunks.next() {
         let (offset, after) = (admitted as u32, admitted + jobs.len());
         let sealed = chunks.peek().is_none();

@@ -68,7 +68,7 @@ impl Submission {
         let inputs = self.given_inputs().into_iter().filter(|_| self.order.is_none());
         let inputs = inputs.map(|(name, it)| format!("input {}={}", short(name), short(&it)));
         let (mut all, mut left_out) =
-            (format!("{} of {}", short(&self.file), short(&self.git_ref)), 0);
+            (format!("{} on {}", short(&self.file), short(&self.git_ref)), 0);
         for part in part.into_iter().chain(secrets).chain(env).chain(vars).chain(inputs) {
             match all.len() + part.len() < GIVEN_BYTES_MAX {
                 true => all.extend(["; ", &part]),
@@ -115,11 +115,11 @@ mod tests {
     fn approvers_see_all_that_a_run_was_given_or_how_much_they_do_not() {
         let mut it = Submission { file: "ci.yml".into(), git_ref: "main".into(), ..<_>::default() };
         it.inputs = [("a".into(), "x".repeat(500))].into();
-        assert_eq!(it.given(), format!("ci.yml of main; input a={}", "x".repeat(500)));
+        assert_eq!(it.given(), format!("ci.yml on main; input a={}", "x".repeat(500)));
         it.inputs = [("a".into(), "x".repeat(5_000)), ("checks".into(), "off".into())].into();
         it.secrets = "sealed/1".into();
         let want =
-            format!("ci.yml of main; --secret; input a={}…; input checks=off", "x".repeat(80));
+            format!("ci.yml on main; --secret; input a={}…; input checks=off", "x".repeat(80));
         assert_eq!(it.given(), want);
         it.event = serde_json::json!({"inputs": {"checks": "on", "dry": false}});
         assert_eq!(it.given(), want + "; input dry=false");

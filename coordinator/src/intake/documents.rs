@@ -35,20 +35,20 @@ const FUNCTION: DigestFunction = DigestFunction::Blake3;
 /// Why a document cannot be had.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DocumentError {
-    #[error("{what} `{digest}` is not in the store any more: submit again")]
+    #[error("{what} `{digest}` is no longer in the store: submit the run again")]
     Missing { what: &'static str, digest: Digest },
-    #[error("{what} `{digest}` is larger than any of ours")]
+    #[error("{what} `{digest}` exceeds the size limit")]
     TooLarge { what: &'static str, digest: Digest },
-    #[error("{what} `{digest}` is not readable: {why}")]
+    #[error("cannot read {what} `{digest}`: {why}")]
     Unreadable { what: &'static str, digest: Digest, why: String },
     #[error("{0}")]
     CallersSecrets(String),
     /// Always the submitter's mistake.
     #[error("{0}")]
     Plan(String),
-    #[error("the store failed")]
+    #[error("cannot access the store")]
     Store(#[from] OriginError),
-    #[error("the secrets of submission `{digest}` cannot be opened")]
+    #[error("cannot decrypt the secrets of submission `{digest}`")]
     Secrets {
         digest: Digest,
         #[source]
@@ -353,11 +353,11 @@ impl ProjectDocuments {
             "" => BTreeMap::new(),
             digest => {
                 let digest = digest.parse().map_err(|_| DocumentError::Unreadable {
-                    what: "name of sealed secrets",
+                    what: "reference to encrypted secrets",
                     digest: Digest { hash: [0; 32], size: 0 },
-                    why: format!("`{digest}` is no digest"),
+                    why: format!("`{digest}` is not a valid digest"),
                 })?;
-                let sealed = self.read("sealed secrets", &digest)?;
+                let sealed = self.read("encrypted secrets", &digest)?;
                 self.all
                     .sealer
                     .open_sealed(&sealed)

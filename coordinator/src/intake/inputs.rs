@@ -17,13 +17,13 @@ impl Submission {
             if !declared.iter().any(|input| input.name.eq_ignore_ascii_case(name)) {
                 let known: Vec<&str> = declared.iter().map(|input| input.name.as_str()).collect();
                 let known = match known.as_slice() {
-                    [] if has_inputs => "it declares none".to_owned(),
-                    [] => "inputs go with the event `workflow_dispatch`".to_owned(),
-                    known => format!("it declares {}", known.join(", ")),
+                    [] if has_inputs => "the workflow declares no inputs".to_owned(),
+                    [] => "inputs require the `workflow_dispatch` event".to_owned(),
+                    known => format!("the workflow declares {}", known.join(", ")),
                 };
                 let file = &self.file;
                 return Err(SubmissionError::Input(format!(
-                    "{file}: the pipeline takes no input `{name}`: {known}"
+                    "{file}: unknown input `{name}`: {known}"
                 )));
             }
         }
@@ -46,7 +46,8 @@ impl Submission {
             {
                 let (file, name) = (&self.file, &input.name);
                 return Err(SubmissionError::Input(format!(
-                    "{file}: the default of input `{name}` is an expression: say `--input {name}=VALUE`"
+                    "{file}: the default of input `{name}` is an expression that needs a \
+                     calling workflow: pass `--input {name}=VALUE`"
                 )));
             }
             context.insert(input.name.clone(), value);
@@ -73,13 +74,15 @@ fn input_value(
 ) -> Result<serde_json::Value, SubmissionError> {
     let name = &input.name;
     let wrong = |want: &str, given: &str| {
-        SubmissionError::Input(format!("{file}: input `{name}` is `{given}`, want {want}"))
+        SubmissionError::Input(format!(
+            "{file}: invalid input `{name}`: expected {want}, found `{given}`"
+        ))
     };
     let Some(given) = given else {
         return match &input.default {
             Some(default) => Ok(default.clone()),
             None if input.required => Err(SubmissionError::Input(format!(
-                "{file}: input `{name}` is required and was not given"
+                "{file}: required input `{name}` was not provided"
             ))),
             None => Ok(match input.kind {
                 InputKind::Boolean => false.into(),
@@ -137,15 +140,15 @@ mod tests {
             ("which=a", r#"{"fast":false,"count":"","which":"a"}"#),
             ("which=b fast=true count=3.10", r#"{"fast":true,"count":"3.10","which":"b"}"#),
             ("which=a count=", r#"{"fast":false,"count":"","which":"a"}"#),
-            ("", "ci.yml: input `which` is required and was not given"),
-            ("which=c", "ci.yml: input `which` is `c`, want one of a, b"),
-            ("which=a fast=yes", "ci.yml: input `fast` is `yes`, want true or false"),
-            ("which=a fast=", "ci.yml: input `fast` is ``, want true or false"),
-            ("which=a count=x", "ci.yml: input `count` is `x`, want a number"),
+            ("", "ci.yml: required input `which` was not provided"),
+            ("which=c", "ci.yml: invalid input `which`: expected one of a, b, found `c`"),
             (
-                "what=a",
-                "ci.yml: the pipeline takes no input `what`: it declares fast, count, which",
+                "which=a fast=yes",
+                "ci.yml: invalid input `fast`: expected true or false, found `yes`",
             ),
+            ("which=a fast=", "ci.yml: invalid input `fast`: expected true or false, found ``"),
+            ("which=a count=x", "ci.yml: invalid input `count`: expected a number, found `x`"),
+            ("what=a", "ci.yml: unknown input `what`: the workflow declares fast, count, which"),
         ] {
             let inputs = given.split_whitespace().filter_map(|pair| pair.split_once('='));
             let submission = Submission {

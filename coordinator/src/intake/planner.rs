@@ -114,7 +114,9 @@ impl Planner {
                             later.spawn(async move { tokio::time::sleep(AWAY_PAUSE).await; run });
                         }
                     }
-                    Err(error) => return Err(anyhow::Error::new(error).context("plan a run")),
+                    Err(error) => {
+                        return Err(anyhow::Error::new(error).context("cannot plan a run"));
+                    }
                 },
                 Some(Ok(run)) = later.join_next() => self.due(run),
             }
@@ -137,7 +139,7 @@ impl Planner {
                     Rejection::RunEnded | Rejection::RunUnknown | Rejection::PlanComplete,
                 )) => return true,
                 Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge(_))) => {
-                    tracing::warn!(%run, %error, "a plan is refused");
+                    tracing::warn!(%run, %error, "a run's plan was rejected");
                     if !self.refuse(run, before, seen, &error.to_string()).await {
                         return true;
                     }
@@ -145,7 +147,7 @@ impl Planner {
                 Err(ProposeError::Busy) => tokio::time::sleep(BUSY_PAUSE).await,
                 // The next leader finds the plan due again.
                 Err(error) => {
-                    tracing::warn!(%run, %error, "a plan was not proposed");
+                    tracing::warn!(%run, %error, "cannot propose a run's plan");
                     return true;
                 }
             }
@@ -172,7 +174,7 @@ impl Planner {
             return true;
         }
         if let Err(error) = &refused {
-            tracing::error!(%run, %error, "cannot tell that a run cannot be planned");
+            tracing::error!(%run, %error, "cannot record that planning a run failed");
         }
         refused.is_ok()
     }
@@ -185,18 +187,18 @@ impl Planner {
         });
         Some(match planned.await {
             Ok(Some(Ok(planned))) => planned,
-            Ok(None) => failed_plan("the run is gone"),
+            Ok(None) => failed_plan("the run no longer exists"),
             Ok(Some(Err(error))) if patient && error.is_transient() => {
-                tracing::warn!(%run, %error, "a run cannot be planned for now");
+                tracing::warn!(%run, %error, "cannot plan a run yet, will retry");
                 return None;
             }
             Ok(Some(Err(error))) => {
-                tracing::error!(%run, %error, "a run cannot be planned");
+                tracing::error!(%run, %error, "cannot plan a run");
                 failed_plan(&error.to_string())
             }
             Err(error) => {
                 tracing::error!(%run, %error, "the planner failed");
-                failed_plan("the planner failed; this is a defect of the farm, see its log")
+                failed_plan("internal error in the planner; see the coordinator's log")
             }
         })
     }
@@ -321,10 +323,14 @@ pub(super) fn plan(
         .filter(|_| matches!(deploys, Deploying::NotYet))
         .filter(|it| it.deploys.is_some() || it.verdict == Verdict::Lock)
     {
-        let what =
-            if job.deploys.is_some() { "environments" } else { "`concurrency` over several jobs" };
+        let what = if job.deploys.is_some() {
+            "environments"
+        } else {
+            "`concurrency` across several jobs"
+        };
         let why = format!(
-            "the farm knows no {what} yet: upgrade all coordinators, then `stead cluster commit-upgrade`"
+            "the farm does not support {what} yet: upgrade all coordinators, then run `stead \
+             cluster commit-upgrade`"
         );
         (job.verdict, job.concurrency) = (Verdict::Fail(why), None);
     }
@@ -396,7 +402,7 @@ pub(super) fn submission<'a>(
 
 /// A run that cannot be planned further ends with a failed job that says why.
 fn failed_plan(why: &str) -> Planned {
-    let why = format!("the run cannot be planned further: {why}");
+    let why = format!("cannot plan the remaining jobs: {why}");
     let job = NewJob {
         // Beyond every leg that a pipeline's own `plan` may have.
         leg: steading_model::limits::MATRIX_LEGS_MAX as u32,
@@ -453,7 +459,7 @@ fn ended_job(
         Err(error @ (DocumentError::Missing { .. } | DocumentError::Unreadable { .. })) => {
             // Others would be planned with outputs that are not those of the job. As a
             // failure it is seen, and what depends on it does not start.
-            tracing::error!(%job, %error, "the result of a needed job is lost");
+            tracing::error!(%job, %error, "the result of a job listed in `needs` was lost");
             conclusion = Conclusion::Failure;
             BTreeMap::new()
         }

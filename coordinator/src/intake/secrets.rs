@@ -27,21 +27,21 @@ const KEY_LEN: usize = 32;
 /// Why secrets cannot be sealed or opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
-    #[error("cannot read or make the key `{path}`")]
+    #[error("cannot read or create the key file `{path}`")]
     Key {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("`{path}` is no key: want {KEY_LEN} bytes; restore it from a backup")]
+    #[error("invalid key file `{path}`: expected {KEY_LEN} bytes; restore it from a backup")]
     KeyLength { path: PathBuf },
-    #[error("`{path}` can be read by others (mode {mode:o}); run `chmod 600` on it")]
+    #[error("`{path}` is accessible to other users (mode {mode:o}): run `chmod 600` on it")]
     KeyMode { path: PathBuf, mode: u32 },
-    #[error("`{path}` is another key than the group's; begin with an empty directory")]
+    #[error("`{path}` differs from the cluster's key: start with an empty data directory")]
     KeyDiffers { path: PathBuf },
     #[error("cannot encrypt")]
     Seal,
-    #[error("secrets were sealed with another key, or are damaged")]
+    #[error("the secrets were encrypted with a different key or are corrupt")]
     Open,
 }
 

@@ -142,27 +142,27 @@ pub(crate) struct Received {
 pub(crate) enum SubmissionError {
     #[error("{0}")]
     Name(#[from] steading_model::ParseNameError),
-    #[error("`source_digest` is not a digest: {0}")]
+    #[error("invalid `source_digest`: {0}")]
     Source(#[from] steading_model::ParseDigestError),
-    #[error("`{field}` has {len} bytes, at most {max} are allowed")]
+    #[error("`{field}` is too long: {len} bytes, the limit is {max}")]
     TooLong { field: &'static str, len: usize, max: usize },
-    #[error("{0} workflows are called, at most {CALLED_FILES_MAX} can be")]
+    #[error("too many called workflows: {0}, the limit is {CALLED_FILES_MAX}")]
     Called(usize),
     #[error("`{field}` is empty")]
     Empty { field: &'static str },
-    #[error("{file}: not UTF-8 at byte {at}; save it as UTF-8")]
+    #[error("{file}: invalid UTF-8 at byte {at}; save the file as UTF-8")]
     Utf8 { file: String, at: usize },
     #[error("`event_payload` is not a JSON object: {0}")]
     Event(String),
-    #[error("`repository_digest` is not a digest: {0}")]
+    #[error("invalid `repository_digest`: {0}")]
     Repository(#[source] steading_model::ParseDigestError),
-    #[error("`sha` is not 40 hexadecimal digits")]
+    #[error("invalid `sha`: expected 40 hexadecimal digits")]
     Sha,
-    #[error("`{name}` is no name for an entry of `{field}`: want letters, digits and `_`")]
+    #[error("invalid name `{name}` in `{field}`: expected only letters, digits and `_`")]
     EntryName { field: &'static str, name: String },
-    #[error("`{0}` is no entry of `matrix`: want KEY=VALUE")]
+    #[error("invalid `matrix` entry `{0}`: expected KEY=VALUE")]
     Matrix(String),
-    #[error("`--matrix` is given {0} times, at most {MATRIX_VALUES_MAX} are allowed")]
+    #[error("too many `--matrix` values: {0}, the limit is {MATRIX_VALUES_MAX}")]
     MatrixValues(usize),
     #[error("{0}")]
     Input(String),
@@ -264,7 +264,7 @@ fn called(
     let len = files.iter().map(|(path, text)| path.len() + text.len()).sum::<usize>();
     let len = len + pipeline_len;
     if !files.is_empty() && len > PIPELINE_BYTES_MAX {
-        let field = "pipeline, and what it calls,";
+        let field = "pipeline` with `called";
         return Err(SubmissionError::TooLong { field, len, max: PIPELINE_BYTES_MAX });
     }
     Ok(files.into_iter().collect())
@@ -302,7 +302,7 @@ fn event(payload: &[u8]) -> Result<serde_json::Value, SubmissionError> {
     }
     match serde_json::from_slice(payload) {
         Ok(event @ serde_json::Value::Object(_)) => Ok(event),
-        Ok(_) => Err(SubmissionError::Event("it is another JSON value".to_owned())),
+        Ok(_) => Err(SubmissionError::Event("found a different JSON type".to_owned())),
         Err(error) => Err(SubmissionError::Event(error.to_string())),
     }
 }
@@ -362,42 +362,48 @@ mod tests {
     #[test]
     fn a_request_says_what_is_wrong_with_it() {
         check(|_| (), "ok");
-        check(|request| request.project = "no spaces".into(), "` ` stands in a project name");
-        check(|request| request.request_id.clear(), "a request id is empty");
+        check(|request| request.project = "no spaces".into(), "character ` ` in project name");
+        check(|request| request.request_id.clear(), "the request id is empty");
         check(|request| request.file.clear(), "`file` is empty");
         check(|request| request.source_digest = "x".into(), "no `/` between hash and size");
-        check(|request| request.matrix = vec!["os".into()], "`os` is no entry of `matrix`");
-        check(|request| request.jobs = vec![String::new(); 5000], "with `--matrix` has 5000 bytes");
-        check(|request| request.matrix = vec!["a=b".into(); 33], "is given 33 times");
-        check(|request| request.sha = "main".into(), "`sha` is not 40 hexadecimal digits");
+        check(|request| request.matrix = vec!["os".into()], "invalid `matrix` entry `os`");
+        check(
+            |request| request.jobs = vec![String::new(); 5000],
+            "`--matrix` is too long: 5000 bytes",
+        );
+        check(|request| request.matrix = vec!["a=b".into(); 33], "`--matrix` values: 33");
+        check(|request| request.sha = "main".into(), "`sha`: expected 40 hexadecimal digits");
         check(
             |request| request.event_payload = Bytes::from_static(b"[]"),
-            "it is another JSON value",
+            "found a different JSON type",
         );
         check(|request| request.event_payload = Bytes::from_static(b"{"), "EOF while parsing");
         check(
             |request| request.pipeline = Bytes::from_static(b"on: \xff"),
-            "ci.yml: not UTF-8 at byte 4",
+            "ci.yml: invalid UTF-8 at byte 4",
         );
         check(
             |request| request.pipeline = vec![b'#'; PIPELINE_BYTES_MAX + 1].into(),
-            "`pipeline` has 1048577 bytes, at most 1048576 are allowed",
+            "`pipeline` is too long: 1048577 bytes, the limit is 1048576",
         );
         let called = |count: usize, text: &str| {
             let files = (0..count).map(|n| (format!("{n}.yml"), text.to_owned()));
             files.collect::<HashMap<_, _>>()
         };
         check(|request| request.called = called(50, "x"), "ok");
-        check(|request| request.called = called(51, "x"), "51 workflows are called");
+        check(|request| request.called = called(51, "x"), "too many called workflows: 51");
         let half = "x".repeat(PIPELINE_BYTES_MAX / 2);
-        check(|request| request.called = called(2, &half), "what it calls,` has 1048586 bytes");
+        check(
+            |request| request.called = called(2, &half),
+            "with `called` is too long: 1048586 bytes",
+        );
         check(
             |request| request.secrets = [("a-b".to_owned(), String::new())].into(),
-            "`a-b` is no name for an entry of `secrets`",
+            "invalid name `a-b` in `secrets`",
         );
         check(
             |request| request.env = [("A".to_owned(), "x".repeat(VALUES_BYTES_MAX))].into(),
-            "`env` has 524289 bytes",
+            "`env` is too long: 524289 bytes",
         );
     }
 

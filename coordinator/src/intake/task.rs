@@ -26,8 +26,8 @@ pub(crate) fn plan_task(
     };
     let jobs = plan(documents, &submission, results, Deploying::AtItsForge, mark)?.jobs;
     let count = jobs.len();
-    let [job] = jobs
-        .try_into()
-        .map_err(|_| DocumentError::Plan(format!("the forge's job comes to {count} jobs")))?;
+    let [job] = jobs.try_into().map_err(|_| {
+        DocumentError::Plan(format!("the forge's job expands to {count} jobs, expected exactly 1"))
+    })?;
     Ok(NewJob { fail_fast: false, ..job })
 }

@@ -36,15 +36,16 @@ pub(crate) fn tenancy(
     let submission = &received.submission;
     let (git_ref, event) = (submission.git_ref.as_str(), submission.event_name.as_str());
     if received.trust_max == Trust::Foreign || is_of_a_stranger(received) {
-        let told = "it is a stranger's run: it gets none of the project's secrets, and needs an agent \
-                    that was started with `--foreign`";
+        let told = "this run is untrusted: it gets none of the project's secrets and requires \
+             an agent started with `--foreign`";
         let tenancy = Tenancy::new(project.id, Trust::Foreign, false, &pull_request(received));
         return Ok((tenancy, Some(told.to_owned())));
     }
     let is_unsaid = submission.event.pointer("/pull_request/head/repo").is_none();
     let whose = (submission.is_pull_request() && is_unsaid).then(|| {
-        "nothing says whose pull request it is, so it gets the project's secrets: pass \
-         the forge's whole `--event-payload`, or `--trust foreign` for a fork's"
+        "the event does not say which repository the pull request comes from, so the run gets \
+         the project's secrets: pass the forge's complete `--event-payload`, or `--trust \
+         foreign` for a fork"
             .to_owned()
     });
     let own = |vouched| Tenancy::new(project.id, Trust::Own, vouched, git_ref);
@@ -53,13 +54,14 @@ pub(crate) fn tenancy(
     }
     if EVENTS_OF_STRANGERS.contains(&event) {
         return Err(Status::invalid_argument(format!(
-            "`{event}` gives a stranger's words to trusted code, and cannot be vouched for yet: \
-             submit it with `--trust own` or `--trust foreign`"
+            "`{event}` runs cannot be verified yet, because the event passes untrusted input to \
+             trusted code: submit the run with `--trust own` or `--trust foreign`"
         )));
     }
     if let Some(doubt) = doubt(project, received) {
-        let whose = whose.map(|it| format!("; and {it}")).unwrap_or_default();
-        let told = format!("your word on its ref does not count: {doubt}{whose}");
+        let whose = whose.map(|it| format!("; also, {it}")).unwrap_or_default();
+        let told =
+            format!("this run is not verified despite your `vouch` permission: {doubt}{whose}");
         return Ok((own(false), Some(told)));
     }
     // The branch of a pull request may be called anything.
@@ -167,12 +169,13 @@ pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
 fn doubt(project: &Project, received: &Received) -> Option<String> {
     let submission = &received.submission;
     if submission.dirty {
-        Some("the source is not what its commit has".to_owned())
+        Some("the source has uncommitted changes".to_owned())
     } else if !submission.part.is_whole() {
-        Some("it runs a part of its pipeline".to_owned())
+        Some("it is a partial run".to_owned())
     } else if !received.ref_is_known || submission.git_ref.is_empty() || submission.sha.is_empty() {
         Some(
-            "it names no ref by `--ref` or a checked-out branch, or no commit (`--sha`)".to_owned(),
+            "it has no ref (from `--ref` or the checked-out branch) or no commit (`--sha`)"
+                .to_owned(),
         )
     } else {
         of_another_repository(project, submission)
@@ -182,7 +185,7 @@ fn doubt(project: &Project, received: &Received) -> Option<String> {
 fn of_another_repository(project: &Project, submission: &Submission) -> Option<String> {
     let repository = submission.repository.to_ascii_lowercase();
     (!project.repositories.is_empty() && !project.repositories.contains(&repository))
-        .then(|| format!("`{repository}` is no repository of project `{}`", project.name))
+        .then(|| format!("`{repository}` is not a repository of project `{}`", project.name))
 }
 
 /// By the event's own words, as GitHub, Forgejo and Gitea have them.

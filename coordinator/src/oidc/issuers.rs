@@ -43,11 +43,11 @@ const LOGGED_BYTES: usize = 200;
 /// What to say instead.
 pub(crate) fn check_claims(claims: &BTreeMap<String, String>) -> anyhow::Result<()> {
     if let Some((name, _)) = claims.iter().find(|(_, it)| it.is_empty() || it.contains('*')) {
-        bail!("the claim `{name}` is empty or a pattern: claims are compared exactly");
+        bail!("claim `{name}` is empty or contains a wildcard: claims must match exactly");
     }
     ensure!(
         SPECIFIC.iter().any(|name| claims.contains_key(*name)),
-        "anybody with an account at the issuer could meet these claims: name one of `{}`",
+        "any account at the issuer could match these claims: include one of `{}`",
         SPECIFIC.join("`, `")
     );
     Ok(())
@@ -67,7 +67,7 @@ pub(crate) fn issuer_of<'a>(
     let shown = Shown::read(token)?;
     let said = |name: &str| {
         let value = shown.claims.get(name).unwrap_or(&Value::Null).to_string();
-        format!("its `{name}` is {}", head(&value, LOGGED_BYTES))
+        format!("claim `{name}` is {}", head(&value, LOGGED_BYTES))
     };
     let has = |name: &str, want: &str| match shown.claims.get(name) {
         Some(Value::String(text)) => text == want,
@@ -83,9 +83,10 @@ pub(crate) fn issuer_of<'a>(
     };
     let known = issuers.filter(|(_, issuer)| has("iss", &issuer.url));
     let best = known.min_by_key(|(_, it)| (lacks(it).len(), Reverse(it.claims.len())));
-    let (name, issuer) = best.ok_or_else(|| format!("{}, which no issuer has", said("iss")))?;
+    let (name, issuer) =
+        best.ok_or_else(|| format!("{}, which matches no configured issuer", said("iss")))?;
     if let Some(claim) = lacks(issuer).first() {
-        return Err(format!("{}, and `{name}` wants another", said(claim)));
+        return Err(format!("{}, but issuer `{name}` requires a different value", said(claim)));
     }
     let mut keys = issuer
         .keys
@@ -93,14 +94,17 @@ pub(crate) fn issuer_of<'a>(
         .filter(|key| key.id.is_empty() || shown.key_id.as_ref().is_none_or(|id| *id == key.id));
     if !keys.any(|key| shown.is_signed_by(key)) {
         let url = &issuer.url;
-        return Err(format!("no key of `{name}` signed it: `stead issuer refresh {url}` may help"));
+        return Err(format!(
+            "the token is not signed by a known key of issuer `{name}`: try `stead issuer \
+             refresh {url}`"
+        ));
     }
     let (time, now) = (|name: &str| shown.claims.get(name).map(Value::as_f64), now_s as f64);
     if !time("exp").flatten().is_some_and(|end| now < end) {
-        return Err(format!("it has expired: {}", said("exp")));
+        return Err(format!("the token has expired: {}", said("exp")));
     }
     if time("nbf").is_some_and(|start| start.is_none_or(|start| now + SKEW_S < start)) {
-        return Err(format!("it is yet to begin: {}", said("nbf")));
+        return Err(format!("the token is not valid yet: {}", said("nbf")));
     }
     Ok((name, issuer))
 }
@@ -145,18 +149,18 @@ mod tests {
             ("ref", json!("other"), "any"),
             ("ref", json!("main"), "main"),
             ("repository_id", json!(7), "any"),
-            ("repository_id", json!("77"), "its `repository_id` is \"77\""),
-            ("repository_id", json!(["7"]), "its `repository_id` is"),
+            ("repository_id", json!("77"), "claim `repository_id` is \"77\""),
+            ("repository_id", json!(["7"]), "claim `repository_id` is"),
             ("aud", json!(["cloud", "farm"]), "any"),
-            ("aud", json!("cloud"), "its `aud` is \"cloud\""),
-            ("iss", json!("https://ci/"), "its `iss` is"),
-            ("exp", json!(1_000), "it has expired"),
-            ("exp", json!("2000"), "it has expired"),
-            ("exp", json!(null), "it has expired"),
+            ("aud", json!("cloud"), "claim `aud` is \"cloud\""),
+            ("iss", json!("https://ci/"), "claim `iss` is"),
+            ("exp", json!(1_000), "the token has expired"),
+            ("exp", json!("2000"), "the token has expired"),
+            ("exp", json!(null), "the token has expired"),
             ("nbf", json!(1_060), "any"),
-            ("nbf", json!(1_061), "it is yet to begin"),
-            ("nbf", json!("0"), "it is yet to begin"),
-            ("more", json!("x".repeat(20_000)), "it is too long"),
+            ("nbf", json!(1_061), "the token is not valid yet"),
+            ("nbf", json!("0"), "the token is not valid yet"),
+            ("more", json!("x".repeat(20_000)), "the token is too long"),
         ] {
             let got = verdict(&token(name, value));
             assert!(got.starts_with(want), "{name}: {got}");
@@ -164,13 +168,18 @@ mod tests {
         let (good, better) = (token("ref", json!("other")), token("ref", json!("main")));
         let [header, _, signature] = good.split('.').collect::<Vec<_>>()[..] else { panic!() };
         let claims = better.split('.').nth(1).unwrap();
-        assert!(verdict(&format!("{header}.{claims}.{signature}")).starts_with("no key of"));
+        assert!(
+            verdict(&format!("{header}.{claims}.{signature}"))
+                .contains("not signed by a known key")
+        );
         for algorithm in ["none", "HS256"] {
             let header = BASE64.encode(json!({"alg": algorithm}).to_string());
-            assert!(verdict(&format!("{header}.{claims}.")).contains("not signed by"));
+            assert!(
+                verdict(&format!("{header}.{claims}.")).contains("not signed with plain RS256")
+            );
         }
         for broken in ["", ".", "..", "a.b.c", &format!("{good}.")] {
-            assert_eq!(verdict(broken), "it is no JSON Web Token");
+            assert_eq!(verdict(broken), "the token is not a valid JSON Web Token");
         }
     }
 

@@ -35,9 +35,9 @@ impl<'a> Shown<'a> {
     ///
     /// Why it is no token that could be checked.
     pub(super) fn read(token: &'a str) -> Result<Self, &'static str> {
-        const FORM: &str = "it is no JSON Web Token";
+        const FORM: &str = "the token is not a valid JSON Web Token";
         if token.len() > TOKEN_BYTES_MAX {
-            return Err("it is too long");
+            return Err("the token is too long");
         }
         let (signed, signature) = token.rsplit_once('.').ok_or(FORM)?;
         let (header, claims) = signed.split_once('.').ok_or(FORM)?;
@@ -47,7 +47,7 @@ impl<'a> Shown<'a> {
         let (header, claims) = object(header).zip(object(claims)).ok_or(FORM)?;
         let text = |name: &str| header.get(name).and_then(Value::as_str);
         if text("alg") != Some(ALGORITHM) || header.contains_key("crit") {
-            return Err("it is not signed by plain RS256");
+            return Err("the token is not signed with plain RS256");
         }
         let signature = BASE64.decode(signature).map_err(|_| FORM)?;
         Ok(Self { key_id: text("kid").map(str::to_owned), claims, signed, signature })
@@ -93,9 +93,11 @@ pub(super) fn write_jwks<'a>(keys: impl Iterator<Item = &'a PublicKey>) -> Value
 ///
 /// It is no set, or has no such key.
 pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
-    ensure!(text.len() <= JWKS_BYTES_MAX, "the keys have more than {JWKS_BYTES_MAX} bytes");
-    let set: Value = serde_json::from_str(text).context("the keys are not JSON")?;
-    let Some(all) = set["keys"].as_array() else { bail!("want a JWKS: `{{\"keys\": [...]}}`") };
+    ensure!(text.len() <= JWKS_BYTES_MAX, "the key set is larger than {JWKS_BYTES_MAX} bytes");
+    let set: Value = serde_json::from_str(text).context("the key set is not valid JSON")?;
+    let Some(all) = set["keys"].as_array() else {
+        bail!("invalid key set: expected a JWKS, `{{\"keys\": [...]}}`")
+    };
     let read = |jwk: &Value| {
         let allows = |name: &str, value: &str| jwk[name].is_null() || jwk[name] == value;
         let number = |name: &str| BASE64.decode(jwk[name].as_str()?.trim_end_matches('=')).ok();
@@ -108,7 +110,7 @@ pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
         (signs && MODULUS_BYTES.contains(&key.modulus.len())).then_some(key)
     };
     let keys: Vec<PublicKey> = all.iter().filter_map(read).collect();
-    ensure!(!keys.is_empty(), "no key is for RS256 and has 2,048 to 8,192 bits");
+    ensure!(!keys.is_empty(), "the key set has no RS256 key of 2,048 to 8,192 bits");
     Ok(keys)
 }
 

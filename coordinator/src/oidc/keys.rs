@@ -26,8 +26,8 @@ pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
 /// The token that says these claims. Computes for some milliseconds.
 pub(crate) fn sign(sealer: &Sealer, key: &SigningKey, claims: &Value) -> anyhow::Result<String> {
     let private = sealer.open_signing_key(&key.public.id, &key.sealed).context(
-        "the farm's key cannot be opened, as after a restore without `seal.key`: an admin makes \
-         another by `stead keys rotate DIR --now`",
+        "cannot decrypt the farm's signing key, which happens after a restore without \
+         `seal.key`: ask an admin to run `stead keys rotate DIR --now`",
     )?;
     jwt::sign(&KeyPair::from_pkcs8(&private)?, &key.public.id, claims)
 }
@@ -50,7 +50,7 @@ pub(super) fn public_half(pair: &KeyPair) -> anyhow::Result<PublicKey> {
     let der = pair.public_key().as_der()?;
     let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref())?;
     let x509_parser::public_key::PublicKey::RSA(key) = info.parsed()? else {
-        bail!("the key is not RSA")
+        bail!("the key is not an RSA key")
     };
     Ok(jwt::named(key.modulus, key.exponent))
 }

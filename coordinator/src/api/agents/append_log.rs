@@ -101,7 +101,7 @@ fn write(
             return Err(Status::invalid_argument(error.to_string()));
         }
         Err(error @ LogError::Io { .. }) => {
-            tracing::error!(error = &error as &dyn std::error::Error, "a log cannot be written");
+            tracing::error!(error = &error as &dyn std::error::Error, "cannot write a job log");
             return Err(Status::unavailable(error.to_string()));
         }
     }

@@ -23,7 +23,7 @@ impl AgentsService {
             request.artifact.ok_or_else(|| Status::invalid_argument("`artifact` is missing"))?;
         // Whoever fetches artifacts puts each into a folder of its name.
         if matches!(&*name, "" | "." | "..") || name.contains('/') {
-            return Err(Status::invalid_argument(format!("no artifact can be called `{name}`")));
+            return Err(Status::invalid_argument(format!("invalid artifact name `{name}`")));
         }
         let root = convert::parse("root_digest", &root_digest)?;
         let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
@@ -35,8 +35,9 @@ impl AgentsService {
         }
         if !lacked().await?.is_empty() {
             return Err(Status::not_found(format!(
-                "`root_digest` names `{root}`, which is not in the store: it was not put, or evicted from \
-                 one whose disk or `store_bytes_max` is too small for it"
+                "the artifact's `root_digest` `{root}` is not in the store: it was never \
+                 uploaded, or was evicted because the coordinator's disk or `store_bytes_max` \
+                 is too small"
             )));
         }
         if documents.front().origin().is_none() {
@@ -47,8 +48,8 @@ impl AgentsService {
             let all = all.await.map_err(|error| Status::internal(format!("{error:#}")))?;
             if let lacked @ 1.. = documents.front().publish(function, all).await?.len() {
                 return Err(Status::failed_precondition(format!(
-                    "the coordinator has evicted {lacked} of its blobs while it was uploaded: its \
-                     disk or `store_bytes_max` is too small for it"
+                    "the coordinator evicted {lacked} of the artifact's blobs during the upload \
+                     because its disk or `store_bytes_max` is too small"
                 )));
             }
         }

@@ -33,7 +33,7 @@ impl AgentsService {
         let scope = self.scope(lease, &request.scope)?;
         if self.is_in_quarantine(lease) {
             // Others would wait for what is not kept.
-            return Err(Status::permission_denied("an agent in quarantine claims nothing"));
+            return Err(Status::permission_denied("a quarantined agent cannot claim actions"));
         }
         let decision = self.claim(term, (lease, scope, action)).await?;
         let decision = match decision {
@@ -44,7 +44,7 @@ impl AgentsService {
             }
             Decision::LeaseEnded => return Err(lease_stale()),
             Decision::AskAgain => {
-                return Err(Status::unavailable("the decision was missed: ask again"));
+                return Err(Status::unavailable("the decision on the claim was missed; try again"));
             }
         };
         Ok(Response::new(v1::ClaimActionResponse { decision: Some(decision) }))
@@ -90,7 +90,8 @@ impl AgentsService {
         claim_scope(&state, run, wanted).ok_or_else(|| {
             let (trust, own) = (run.trust(), run.scope());
             Status::permission_denied(format!(
-                "the job's run is {trust}, and writes nothing in that scope: its own is `{own}`"
+                "the job cannot write to the requested cache scope: its run has trust level \
+                 `{trust}` and scope `{own}`"
             ))
         })
     }

@@ -64,11 +64,17 @@ impl AgentsService {
     /// Whose caches the job of the lease sees. Its run says so, not the request.
     async fn cache_scope(&self, (state, lease): (Arc<State>, Lease)) -> Result<Scope, Status> {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
-        let run = state.run(job.run).ok_or_else(|| Status::not_found("the job's run is gone"))?;
+        let run = state
+            .run(job.run)
+            .ok_or_else(|| Status::not_found("the job's run no longer exists"))?;
         let agent = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(lease_stale)?;
         let (project, tenancy) = (&run.definition.request.project, run.definition.tenancy.as_ref());
         let scope = if let Some(hire) = state.hire(run.id) {
-            let unknown = || Status::permission_denied("the forge has not said whose job this is");
+            let unknown = || {
+                Status::permission_denied(
+                    "cannot use the cache: the forge has not identified this job",
+                )
+            };
             let (bridge, job) =
                 state.bridge(&hire.bridge).zip(hire.job.as_ref()).ok_or_else(unknown)?;
             Scope::of_forge(

@@ -84,10 +84,12 @@ async fn run(
     let mut hello = match tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await {
         Ok(Some(Ok(v1::AgentMessage { message: Some(FromAgent::Hello(hello)) }))) => hello,
         Ok(Some(Ok(_))) => {
-            return End::Told(Status::invalid_argument("a session begins with `Hello`"));
+            return End::Told(Status::invalid_argument(
+                "the first message of a session must be `Hello`",
+            ));
         }
         Ok(Some(Err(_)) | None) => return End::Gone,
-        Err(_) => return End::Told(Status::deadline_exceeded("no `Hello` came")),
+        Err(_) => return End::Told(Status::deadline_exceeded("timed out waiting for `Hello`")),
     };
     // Whoever says nothing of its name must still be the agent of that id.
     match caller.agent() {
@@ -188,7 +190,8 @@ impl Connected<'_> {
             }
             let step = tokio::select! {
                 () = self.session.close.cancelled() => {
-                    Err(End::Told(Status::aborted("another session of the agent took over")))
+                    Err(End::Told(Status::aborted("a newer session of this agent replaced this \
+                         session")))
                 }
                 passed = passed(&mut wave) => match passed {
                     (Ok(()), asked) => self.renew(asked).await,
@@ -250,9 +253,9 @@ impl Connected<'_> {
                 self.session.is_unfit(&unfit.reason);
                 Ok(())
             }
-            Some(FromAgent::Hello(_)) => {
-                Err(End::Told(Status::invalid_argument("a session has one `Hello`")))
-            }
+            Some(FromAgent::Hello(_)) => Err(End::Told(Status::invalid_argument(
+                "received a second `Hello` in the same session",
+            ))),
             // Of a later version: what it says is not for this one.
             None => Ok(()),
         }
@@ -260,7 +263,7 @@ impl Connected<'_> {
 
     fn ask(&mut self, asked: Asked) -> Result<(), End> {
         if self.waiting.len() >= WAITING_MAX {
-            return Err(End::Told(Status::resource_exhausted("too many renewals wait")));
+            return Err(End::Told(Status::resource_exhausted("too many pending lease renewals")));
         }
         self.waiting.push(asked);
         Ok(())
@@ -383,7 +386,7 @@ async fn give_back(service: &AgentsService, lease: Lease) {
     match service.replica.propose(Proposal::ReleaseLease { lease, class, started }).await {
         Ok(_) => service.leases.ended(lease),
         // It expires by itself.
-        Err(error) => tracing::debug!(%error, "a lease was not given back"),
+        Err(error) => tracing::debug!(%error, "cannot release a lease"),
     }
 }
 
@@ -413,7 +416,7 @@ fn not_current(agent: &Agent, name: &str) -> Status {
 
 fn unknown_agent() -> Status {
     Status::failed_precondition(
-        "the incarnation is not the agent's current one: stop everything and register",
+        "the agent's registration is out of date: the agent must stop its jobs and register again",
     )
 }
 

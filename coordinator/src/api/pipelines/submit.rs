@@ -33,7 +33,7 @@ impl PipelinesService {
         }
         // On a person's own machine no other coordinator will lead.
         if !received.submission.part.is_whole() && matches!(documents.site(), Site::Farm) {
-            access::current_at(replica, LEVEL_TENTH, "runs no part of a pipeline").await?;
+            access::current_at(replica, LEVEL_TENTH, "does not support partial runs").await?;
         }
         let (tenancy, told) = tenancy(documents, &permit, &received)?;
         let sources = Sources {

@@ -35,7 +35,9 @@ pub(super) fn fitting(mut job: NewJob) -> NewJob {
     if len <= max {
         return NewJob { decided, ..job };
     }
-    let why = format!("its name, labels and concurrency group have {len} bytes, at most {max} fit");
+    let why = format!(
+        "the job's name, labels and concurrency group are too long: {len} bytes, the limit is {max}"
+    );
     let decided = Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why));
     NewJob { labels: Vec::new(), concurrency: None, spec: no_spec(), decided, ..job }
 }
