@@ -65,7 +65,8 @@ impl Waiting {
             || {
                 let (id, all) = (self.id, all.join(", "));
                 format!(
-                    "the forge's job {id} waits for [{}]: want `runs-on: {label}` alone",
+                    "forge job {id} requests the labels [{}], so the bridge cannot take it: use \
+                     only `runs-on: {label}`",
                     head(&all, 200)
                 )
             },

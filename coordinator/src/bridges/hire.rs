@@ -119,7 +119,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
     for run in queued.skip(waiting as usize).map(|(run, ..)| run).collect::<Vec<_>>() {
         // The forge may have been slow: then none waits because this one has got it meanwhile.
         if replica.view().jobs_of(run).all(Job::is_queued) {
-            link.cancel(run, "the forge has no job for it any more").await?;
+            link.cancel(run, "the forge no longer has a job for this runner").await?;
         }
     }
     let (bridge, wanted) = (state.bridge(&link.name), wanted(link, label, waiting, spare));
@@ -147,7 +147,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
             match replica.propose(Proposal::Hire { hire, hired, count, run, job }).await {
                 // For another label: the next round counts anew.
                 Err(ProposeError::Rejected(Rejection::HiredMeanwhile)) => return Ok(waiting),
-                other => other.context("no runner can be hired")?,
+                other => other.context("cannot provision a runner")?,
             };
             hired += u64::from(count);
         }
@@ -163,7 +163,7 @@ async fn runner_run(
     runner: ForgeRunner,
 ) -> anyhow::Result<(Hire, NewRun, NewJob)> {
     let it = &link.definition;
-    let offered = it.labels.get(label).context("the label is gone")?;
+    let offered = it.labels.get(label).context("the label was removed from the bridge")?;
     let name = format!("{} runner for {label}", it.forge);
     let spec = JobSpec {
         dialect: DIALECT.to_owned(),
@@ -185,7 +185,7 @@ async fn runner_run(
     let documents = link.farm.documents.of(it.project.id.into());
     let blobs = [submission.to_bytes(), serde_json::to_vec(&spec)?];
     let put = blocking(move || documents.put_many(blobs.iter().map(Vec::as_slice))).await??;
-    let [submission, spec] = put[..] else { anyhow::bail!("nothing was stored") };
+    let [submission, spec] = put[..] else { anyhow::bail!("the store returned no digest") };
     let (labels, spot) = wishes(offered);
     let job = NewJob { labels, spot: Some(spot), ..NewJob::alone(KEY, spec) };
     let run = link.new_run((name, it.url.clone()), submission, (it.foreign, label))?;
@@ -214,11 +214,12 @@ impl Link {
                 it.pause = Pause::default();
             }
             let agent = job.and_then(|it| state.agent(it.agent?));
-            let at =
-                agent.map(|it| format!(", last at `{}`", it.definition.name)).unwrap_or_default();
+            let at = agent
+                .map(|it| format!(", most recently on agent `{}`", it.definition.name))
+                .unwrap_or_default();
             let problem = failure.map(|it| {
                 format!(
-                    "runners for `{label}` do not come up{at}: {} (`stead logs {}`)",
+                    "runners for `{label}` are failing to start{at}: {} (see `stead logs {}`)",
                     it.message,
                     run.counter()
                 )

@@ -87,7 +87,8 @@ impl Link {
     /// The key cannot be opened, or is none.
     pub(crate) fn new(farm: Farm, name: &str, definition: Arc<NewBridge>) -> anyhow::Result<Self> {
         let key = farm.documents.sealer().open_for_forge(&definition.url, &definition.sealed);
-        let key: String = key.context("its key cannot be opened: give it again")?;
+        let key: String =
+            key.context("cannot decrypt the bridge's key: set it again with `--key FILE`")?;
         let api = match definition.forge {
             Forge::GitHub => Api::GitHub(Box::new(GitHub::new(&definition, key)?)),
             Forge::Forgejo | Forge::Gitea => Api::Gitea(Box::new(Gitea::new(&definition, key))),
@@ -197,7 +198,7 @@ impl Link {
         let mut problems = self.problems.lock();
         match problem {
             Some(problem) if problems.get(about) != Some(&problem) => {
-                tracing::warn!(bridge = self.name, problem, "a bridge has a problem");
+                tracing::warn!(bridge = self.name, problem, "bridge has a problem");
                 problems.insert(about.to_owned(), problem);
             }
             Some(_) => (),
@@ -218,7 +219,7 @@ impl Link {
         match &answer {
             Ok(_) => drop(self.rests.lock().remove(about)),
             Err(error) => {
-                tracing::warn!(bridge = self.name, %error, "a bridge has a problem");
+                tracing::warn!(bridge = self.name, %error, "bridge has a problem");
                 let rest = error.is_passing().then(|| asked_rest(error).max(PAUSE_FOR_AGENTS));
                 self.rests
                     .lock()

@@ -123,15 +123,16 @@ async fn open(
     }
     let opened: Opened = match opened {
         Err(error) if error.status() == Some(409) => anyhow::bail!(
-            "somebody else listens for `{label}`: another farm or controller, or a leader that ended before \
-             it could say so, whose session GitHub ends by itself"
+            "another listener holds the session for `{label}`: either another farm or \
+             controller, or a previous leader that stopped abruptly, whose session GitHub will \
+             expire"
         ),
         opened => opened?,
     };
     let name = SessionName { set, id: opened.session_id.clone() };
     if let Err(error) = link.note_session(label, Some(&name)).await {
         github.close(&name, false).await?;
-        return Err(error).context("a session cannot be noted");
+        return Err(error).context("cannot record the scale set session");
     }
     let session = Session::of(github, label, name, opened)?;
     // What was offered to the session before, this one may never hear of. GitHub's own listener no longer asks.
@@ -140,7 +141,8 @@ async fn open(
     if let Some(jobs) = listed.as_ref().ok().and_then(|listed| listed["value"].as_array())
         && let Err(error) = acquire(github, &session, jobs.iter()).await
     {
-        tracing::warn!(label, %error, "jobs that waited for a session cannot be taken");
+        tracing::warn!(label, %error, "cannot acquire the jobs that were queued before the \
+             session started");
     }
     Ok(session)
 }

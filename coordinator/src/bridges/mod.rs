@@ -104,12 +104,14 @@ impl Bridges {
             Err(error) => vec![format!("{error:#}")],
         };
         if state.is_held() {
-            problems.push("the farm was restored, and waits for `stead cluster resume`".to_owned());
+            problems
+                .push("the farm is paused after a restore: run `stead cluster resume`".to_owned());
         }
         if let Some(days) = runner_days(bridge).filter(|days| *days >= RUNNER_OLD_DAYS) {
             problems.push(format!(
-                "its runner was given {days} days ago, and GitHub refuses one about 30 days after the next \
-                 release: `stead bridge runner {name} FILE`"
+                "the runner package was uploaded {days} days ago, and GitHub rejects a runner \
+                 about 30 days after the next release: update it with `stead bridge runner \
+                 {name} FILE`"
             ));
         }
         let label = |(name, label): (&String, &steading_core::BridgeLabel)| {
@@ -195,7 +197,7 @@ impl Bridges {
                 Some(ended) = keepers.join_next() => match ended {
                     Ok(name) => drop(kept.remove(&name)),
                     Err(error) => {
-                        tracing::error!(%error, "a bridge failed: all begin anew");
+                        tracing::error!(%error, "a bridge failed, restarting all bridges");
                         break;
                     }
                 },
@@ -227,7 +229,9 @@ async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> Strin
             let name = &link.name;
             link.tell(
                 "runner",
-                Some(format!("it has no runner: `stead bridge runner {name} FILE`")),
+                Some(format!(
+                    "no runner package was uploaded: run `stead bridge runner {name} FILE`"
+                )),
             );
         }
         (Api::GitHub(github), Some(_)) => {

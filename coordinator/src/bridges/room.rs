@@ -50,7 +50,7 @@ impl Link {
         let trust = if *foreign { Trust::Foreign } else { Trust::Own };
         let room = state.check_room_for_run(&Principal::bridge());
         let room = room.and_then(|()| state.check_room_in_queue(&project.name, trust));
-        self.tell("full", room.as_ref().err().map(|why| format!("it takes no jobs: {why}")));
+        self.tell("full", room.as_ref().err().map(|why| format!("not accepting jobs: {why}")));
         if room.is_err() {
             return 0;
         }
@@ -80,11 +80,11 @@ impl Link {
         };
         let all = free.saturating_add(grows(&needs, spot)).max(u32::from(!agents.is_empty()));
         let problem = (all == 0).then(|| {
-            let kind = if spot == Spot::Never { "on demand" } else { "of any kind" };
-            let strangers = if *foreign { " with `--foreign`" } else { "" };
-            let own = labels[label].needs.iter().map(|need| format!(", labelled `{need}`"));
+            let kind = if spot == Spot::Never { "on-demand agent" } else { "agent" };
+            let strangers = if *foreign { " started with `--foreign`" } else { "" };
+            let own = labels[label].needs.iter().map(|need| format!(", with label `{need}`"));
             format!(
-                "`{label}` takes no jobs: no agent {kind}{strangers}{} is there",
+                "label `{label}` is not accepting jobs: there is no {kind}{strangers}{}",
                 own.collect::<String>()
             )
         });

@@ -85,7 +85,7 @@ impl Settler<'_> {
                 && hire.registration.is_empty()
                 && !is_offered(&hire.label)
             {
-                link.cancel(*run, "its bridge has this label no more").await?;
+                link.cancel(*run, "the label was removed from the bridge").await?;
             }
         }
         let in_use: BTreeSet<&str> = rows.iter().map(|(_, hire, _)| &*hire.label).collect();
@@ -118,7 +118,7 @@ impl Settler<'_> {
             (tries.count, tries.failure) = (tries.count + 1, done.clone().err());
             match (has_ended(job), done == Ok(true)) {
                 (true, is_done) if is_done || tries.first.elapsed() > patience => runs.push(run),
-                (false, true) => link.cancel(run, "the forge has ended its job").await?,
+                (false, true) => link.cancel(run, "the job ended on the forge").await?,
                 _ => (),
             }
         }
@@ -151,11 +151,8 @@ impl Settler<'_> {
             if is_open && self.tries.get(&(run, false)).is_some_and(|tries| tries.count == 0) {
                 let working = self.link.farm.sessions.taking_work();
                 let wait = Explainer::new(state, &working).explain(job).map(|it| format!(": {it}"));
-                let line = format!(
-                    "Waits in the farm as run {}{}",
-                    run.counter(),
-                    wait.unwrap_or_default()
-                );
+                let line =
+                    format!("Queued as Steading run {}{}", run.counter(), wait.unwrap_or_default());
                 taken.say(&line, false).await?;
             }
             return Ok(!is_open);
@@ -165,14 +162,14 @@ impl Settler<'_> {
                 (it.conclusion, "Skipped".to_owned())
             }
             Some(it) if it.conclusion == Conclusion::Cancelled => {
-                (it.conclusion, "Cancelled in the farm".into())
+                (it.conclusion, "Cancelled in Steading".into())
             }
             Some(it) if it.conclusion == Conclusion::Failure => {
                 (it.conclusion, format!("Failed: {}", it.message))
             }
             // Without its outputs what needs it must not go on.
             Some(_) | None => {
-                (Conclusion::Failure, "Its result did not reach the forge".to_owned())
+                (Conclusion::Failure, "The job's result did not reach the forge".to_owned())
             }
         };
         taken.end(result, &why).await.map(|()| true)
@@ -204,7 +201,7 @@ impl Settler<'_> {
             }
         };
         if answer == Ok(Rerun::Begun) {
-            tracing::info!(job.repository, job.run, "jobs that lost their machines run again");
+            tracing::info!(job.repository, job.run, "re-running jobs that lost their machines");
             for (_, hire, _) in its().filter(|row| is_owed(*row)) {
                 link.labels.lock().entry(hire.label.clone()).or_default().on_demand += 1;
             }
@@ -269,7 +266,8 @@ impl Settler<'_> {
                 return Ok(());
             }
             Err(error) => {
-                tracing::warn!(label, %error, "a label stays at the forge: remove it there")
+                tracing::warn!(label, %error, "cannot remove a label's scale set or runner from \
+                     the forge: remove it manually")
             }
             Ok(()) => (),
         }

@@ -160,15 +160,17 @@ impl Taker<'_> {
             }
             tokio::time::sleep(pause.next(LOOK, ADMIT_MAX / 10)).await;
         };
-        tracing::info!(bridge = link.name, task = taken.task, why, "a forge's job is refused");
-        taken.end(Conclusion::Failure, &format!("The farm cannot run this job: {why}")).await?;
+        tracing::info!(bridge = link.name, task = taken.task, why, "rejected a job from the forge");
+        taken.end(Conclusion::Failure, &format!("Steading cannot run this job: {why}")).await?;
         link.note_session(label, None::<&Runner>).await
     }
 
     async fn propose(&self, taken: &Taken, task: &Arc<Task>) -> anyhow::Result<()> {
         let Self { link, label, .. } = *self;
         let (it, state) = (&link.definition, link.farm.replica.view());
-        let project = state.project(&it.project.name).ok_or(Unfit("its project is gone".into()))?;
+        let project = state
+            .project(&it.project.name)
+            .ok_or(Unfit("the bridge's project was removed".into()))?;
         let context = Value::Object(task.context.clone());
         let text = |pointer: &str| context.pointer(pointer).and_then(Value::as_str).unwrap_or("");
         let repository = text("/repository");
@@ -187,7 +189,8 @@ impl Taker<'_> {
         let job = ForgeJob { repository: repository.to_owned(), run, attempt, trust, refs };
         let hire = Hire { registration: link.seal(taken)?, job: Some(job), ..link.new_hire(label) };
 
-        let (labels, spot) = wishes(it.labels.get(label).context("the label is gone")?);
+        let (labels, spot) =
+            wishes(it.labels.get(label).context("the label was removed from the bridge")?);
         let (spec, mut planned) = (link.hired_spec(label).await?, Arc::clone(task));
         if trust == Trust::Foreign && !it.foreign {
             // The forge gives `pull_request_target` all of them, and its agent runs strangers' jobs.
@@ -302,7 +305,7 @@ fn plan(
         job => job?,
     };
     let stored = documents.put_many([&sealed[..], &parsed.submission.to_bytes()])?;
-    Ok((*stored.last().context("nothing was stored")?, job, made.job))
+    Ok((*stored.last().context("the store returned no digest")?, job, made.job))
 }
 
 impl Taken {

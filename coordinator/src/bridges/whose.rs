@@ -64,8 +64,8 @@ impl Link {
     /// Why a job of this trust must not run on this bridge's agents.
     pub(crate) fn refusal(&self, trust: Trust) -> Option<String> {
         (trust == Trust::Foreign && !self.definition.foreign).then(|| {
-            "this job is a fork's or Dependabot's, and the runner is on a machine that others' jobs trust: give \
-             it the label of a bridge that was made with `--foreign`"
+            "this job comes from a fork or Dependabot, and cannot run on a machine shared with \
+             trusted jobs: use the label of a bridge that was created with `--foreign`"
                 .to_owned()
         })
     }

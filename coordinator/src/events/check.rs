@@ -41,24 +41,30 @@ impl Events {
         let (state, mut all) = (self.replica.view(), Findings::default());
         let names: Vec<&str> = state.repositories_of(project.id).map(|it| it.0).collect();
         if names.is_empty() {
-            all.missing(format!("it has no repository at a forge: `stead project add {} --repository FORGE:OWNER/NAME`", project.name));
+            all.missing(format!(
+                "the project is not connected to a repository: run `stead project add {} \
+                 --repository FORGE:OWNER/NAME`",
+                project.name
+            ));
             return all.0;
         }
         if state.is_held() {
-            all.missing("the farm was restored, and waits for `stead cluster resume`".to_owned());
+            all.missing(
+                "the farm is paused after a restore: run `stead cluster resume`".to_owned(),
+            );
         }
         let asked = names
             .iter()
             .map(|name| tokio::time::timeout(ASK_MAX, self.ask_forge(&state, project, name)));
         let asked: Vec<_> = asked.collect();
         for (name, asked) in names.iter().zip(join_all(asked).await) {
-            match asked.unwrap_or_else(|_| Err(anyhow::anyhow!("it takes too long"))) {
+            match asked.unwrap_or_else(|_| Err(anyhow::anyhow!("the request timed out"))) {
                 Ok(findings) => all.0.extend(findings.0),
-                Err(error) => all.missing(format!("the forge does not show {name}: {error:#}")),
+                Err(error) => all.missing(format!("cannot access {name} on the forge: {error:#}")),
             }
             let row = state.repository(name).map(|it| &it.definition);
             if row.and_then(|it| self.secrets(&state, it)).is_some_and(|it| !it.token.is_empty()) {
-                all.well(format!("{name} has a token of its own, in place of the forge's"));
+                all.well(format!("{name} uses its own token instead of the forge's token"));
             }
             self.problems(name)
                 .into_iter()
@@ -68,7 +74,8 @@ impl Events {
         self.agents(&state, project, &names, &mut all);
         if self.http_url.is_none() {
             all.missing(
-                "statuses lead nowhere, for there is no page: start coordinators with `--http`"
+                "commit statuses have no links because the web UI is not enabled: start the \
+                 coordinators with `--http`"
                     .to_owned(),
             );
         }
@@ -99,35 +106,42 @@ impl Events {
             all.missing(format!("{name} is archived"));
         } else if is_refused || found.shown["permissions"]["push"] == false {
             all.missing(format!(
-                "the token may not write to {name}, so it sets no status: give it, and its user, that right"
+                "cannot report commit statuses for {name}: give the token and its user write \
+                 access to the repository"
             ));
         } else {
-            all.well(format!("forge `{}` shows {name} to the token", link.row.forge));
+            all.well(format!("the token for forge `{}` can access {name}", link.row.forge));
         }
         if !found.name.eq_ignore_ascii_case(name) {
-            all.well(format!("{name} is called {} now, and goes on working", found.name));
+            all.well(format!(
+                "{name} was renamed to {}, and still works under the old name",
+                found.name
+            ));
         }
         if !trusts(project, &found.default_ref) {
             // The option replaces the list.
             let refs = [&found.default_ref].into_iter().chain(&project.trusted_refs);
             let refs = refs.map(|it| format!(" --trusted-ref '{}'", it.replace('\'', r"'\''")));
             all.missing(format!(
-                "{0} is not trusted, so its runs get no secrets for trusted ones: `stead project set {1}{2}`, \
-                 without those that are no more",
+                "{0} is not a trusted ref, so its runs do not get trusted-only secrets: run \
+                 `stead project set {1}{2}`, omitting any refs that no longer exist",
                 found.default_ref,
                 project.name,
                 String::from_iter(refs)
             ));
         }
         if link.api.forge != Forge::GitHub && found.shown["has_actions"] == true {
-            all.well(format!("{name} has Actions switched on: the forge adds checks of its own for the same workflows"));
+            all.well(format!(
+                "{name} has Actions enabled, so the forge adds its own checks for the same \
+                 workflows"
+            ));
         }
         let listens = state.workflows(name).flat_map(|it| &it.listens);
         for it in listens
             .filter(|it| link.api.forge != Forge::GitHub && NOT_OF_GITEA.contains(&it.as_str()))
         {
             all.missing(format!(
-                "{} never tells of `{it}`: a release is `published` there",
+                "{} never sends `{it}` events: use the `published` type for releases",
                 link.api.forge
             ));
         }
@@ -136,7 +150,7 @@ impl Events {
             [("branches", refs.as_ref().err()), ("pull requests", pulls.as_ref().err())]
         {
             if let Some(error) = error {
-                all.missing(format!("the {what} of {name} cannot be read: {error}"));
+                all.missing(format!("cannot list the {what} of {name}: {error}"));
             }
         }
         self.hook(state, project, (&link, &found, &refs.unwrap_or_default()), &mut all).await;
@@ -152,11 +166,12 @@ impl Events {
     ) {
         let (name, period) = (&link.name, duration_text(link.row.poll_ms));
         let Some(url) = self.hook_url(project).filter(|_| link.row.hooked) else {
-            return all
-                .well(format!("{name} is polled every {period}; the farm has made no hook there"));
+            return all.well(format!(
+                "{name} is polled every {period}; Steading has not created a webhook for it"
+            ));
         };
         let again = format!(
-            "`stead project add {} --repository {}:{name}` makes it",
+            "run `stead project add {} --repository {}:{name}` to create it",
             project.name, link.row.forge
         );
         let mut pushes = state.events_of(project.id).rev().map(|(_, it)| &it.definition);
@@ -164,19 +179,25 @@ impl Events {
         let now = self.replica.view();
         let is_behind = refs.iter().any(|(head, commit)| now.head(name, head) != commit);
         match link.api.hooks(found, &url).await {
-            Err(error) => all.missing(format!("the hooks of {name} cannot be listed: {error}")),
+            Err(error) => all.missing(format!("cannot list the webhooks of {name}: {error}")),
             Ok(hooks) if !hooks.iter().any(|hook| hook["active"] == true) => {
-                all.missing(format!("{name} has no hook to {url} that is on: {again}"))
+                all.missing(format!("{name} has no active webhook for {url}: {again}"))
             }
             Ok(_) if is_behind || last.is_some_and(|it| it.cause == Cause::Poll) => {
                 let allowed = if link.api.forge == Forge::GitHub {
                     ""
                 } else {
-                    "; a private address has to be in its `[webhook] ALLOWED_HOST_LIST`"
+                    "; a private address must be listed in the forge's `[webhook] \
+                     ALLOWED_HOST_LIST`"
                 };
-                all.missing(format!("the last push to {name} came by no hook: if the next one does not either, see the forge's deliveries to {url}{allowed}"));
+                all.missing(format!(
+                    "no webhook was received for the last push to {name}: if this happens \
+                     again, check the forge's deliveries to {url}{allowed}"
+                ));
             }
-            Ok(_) => all.well(format!("{name} sends hooks to {url}, and is polled every {period}")),
+            Ok(_) => {
+                all.well(format!("{name} sends webhooks to {url} and is polled every {period}"))
+            }
         }
     }
 
@@ -189,7 +210,11 @@ impl Events {
             })
             .count();
         if waiting >= BACKLOG {
-            all.missing(format!("{waiting} events wait (`stead events --project {}`); those that find no room are left to a poll", project.name));
+            all.missing(format!(
+                "{waiting} events are waiting (see `stead events --project {}`); events that do \
+                 not fit in the queue are picked up by a later poll",
+                project.name
+            ));
         }
         let has = |labels: &str, prefix: &str| {
             let mut agents = state
@@ -202,11 +227,15 @@ impl Events {
             })
         };
         let mut lacks = |text: String| match self.has_pools {
-            true => all.well(format!("{text}, unless a pool makes one")),
+            true => all.well(format!("{text}, unless a pool starts one")),
             false => all.missing(text),
         };
         if !has(IMPORT_LABEL, "") {
-            lacks("no agent fetches commits: start one of this version that is not for strangers alone".to_owned());
+            lacks(
+                "no agent can fetch commits: start an agent of this version that is not \
+                 reserved for untrusted jobs"
+                    .to_owned(),
+            );
         }
         let workflows = names.iter().flat_map(|name| state.workflows(name));
         let labels: BTreeSet<&String> = workflows.flat_map(|it| &it.labels).collect();
@@ -214,16 +243,24 @@ impl Events {
             labels.into_iter().partition(|labels| has(labels, ""));
         for labels in unserved {
             lacks(match labels.as_str() {
-                ACTIONS_LABEL => "a workflow uses actions of others, and no agent has `--actions`, such as `--actions '*=https://github.com'`".to_owned(),
-                _ => format!("no agent has `runs-on: {labels}`: start one with `--labels {labels}`"),
+                ACTIONS_LABEL => {
+                    "a workflow uses third-party actions, but no agent can fetch them: start an \
+                     agent with `--actions`, such as `--actions '*=https://github.com'`"
+                        .to_owned()
+                }
+                _ => format!(
+                    "no agent matches `runs-on: {labels}`: start an agent with `--labels {labels}`"
+                ),
             });
         }
         for labels in served.into_iter().filter(|it| *it != ACTIONS_LABEL) {
             let forks = match project.forks_off || has(labels, FOREIGN_PREFIX) {
                 true => "",
-                false => "; pull requests of forks wait for one with `--foreign`",
+                false => {
+                    "; pull requests from forks will wait for an agent started with `--foreign`"
+                }
             };
-            all.well(format!("an agent has `runs-on: {labels}`{forks}"));
+            all.well(format!("an agent matches `runs-on: {labels}`{forks}"));
         }
     }
 }
@@ -231,18 +268,19 @@ impl Events {
 fn workflows(state: &State, project: &Project, name: &str, all: &mut Findings) {
     if state.repository(name).is_some_and(|it| it.listed == 0) {
         return all.missing(format!(
-            "the default branch of {name} was not read yet: `stead events --project {}` says why, or else say `project add` again",
+            "the default branch of {name} has not been read yet: run `stead events --project \
+             {}` to see why, or run `project add` again",
             project.name
         ));
     }
     if state.workflows(name).next().is_none() {
         all.missing(format!(
-            "the default branch of {name} has no workflows: push one to .github/workflows"
+            "the default branch of {name} has no workflows: add one to .github/workflows"
         ));
     }
     for it in state.workflows(name) {
         match it.problem.as_str() {
-            "" => all.well(format!("{} runs on {}", it.file, it.listens.join(", "))),
+            "" => all.well(format!("{} is triggered by {}", it.file, it.listens.join(", "))),
             problem if problem.starts_with(&it.file) => all.missing(problem.to_owned()),
             problem => all.missing(format!("{}: {problem}", it.file)),
         }

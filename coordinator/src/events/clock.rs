@@ -45,7 +45,7 @@ impl Events {
 pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, TimeZone), String> {
     // GitHub takes `5/15` for `5-59/15`.
     let parsed = CronParser::builder().sloppy_ranges(true).build().parse(cron);
-    let parsed = parsed.map_err(|error| format!("the schedule `{cron}` never fires: {error}"))?;
+    let parsed = parsed.map_err(|error| format!("invalid schedule `{cron}`: {error}"))?;
     Ok((parsed, crate::zone::named(zone)?))
 }
 

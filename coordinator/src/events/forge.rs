@@ -82,7 +82,7 @@ impl Api {
         without_tokens(&mut shown);
         let name = shown["full_name"].as_str().filter(|name| is_name(name)).map(str::to_owned);
         let (Some(id), Some(name)) = (shown["id"].as_u64(), name) else {
-            return Err(ForgeError::Unreadable("the repository".to_owned()));
+            return Err(ForgeError::Unreadable("the forge's repository response".to_owned()));
         };
         let branch = shown["default_branch"].as_str().filter(|it| !it.is_empty()).unwrap_or("main");
         Ok(Found { id, name, default_ref: format!("refs/heads/{branch}"), shown })
@@ -98,7 +98,7 @@ impl Api {
             .header("content-type", "application/x-git-upload-pack-request");
         let answer = send(call.body(LS_REFS)).await?.good()?;
         refs_of(&answer.body)
-            .ok_or_else(|| ForgeError::Unreadable("the list of its refs".to_owned()))
+            .ok_or_else(|| ForgeError::Unreadable("the forge's list of refs".to_owned()))
     }
 
     /// The open pull requests, and whether these are all.

@@ -35,7 +35,10 @@ impl Events {
     ) -> anyhow::Result<String> {
         self.replica.read_barrier().await?;
         let (link, state) = (self.link(name)?, self.replica.view());
-        anyhow::ensure!(link.row.id == id, "the repository is another one by now");
+        anyhow::ensure!(
+            link.row.id == id,
+            "the project is now connected to a different repository"
+        );
         let of = Of {
             state: &state,
             repository: name,
@@ -57,7 +60,9 @@ impl Events {
                     // Gitea gives the pull requests that were for this branch another base, and says nothing.
                     self.leave_to_poll(name, "");
                 }
-                return Ok("noted: nothing runs for what has gone".to_owned());
+                return Ok(
+                    "accepted: a deleted ref or closed pull request starts no runs".to_owned()
+                );
             }
             Ok(News::Event(event)) => *event,
         };
@@ -76,7 +81,7 @@ impl Events {
             if !self.is_there(&link, &event).await {
                 return Ok(self.leave_to_poll(
                     name,
-                    "the forge does not confirm that the ref has this commit",
+                    "the forge did not confirm that the ref points to this commit",
                 ));
             }
             if kind == "push" && !known.is_empty() && !before.is_empty() {
@@ -99,7 +104,7 @@ impl Events {
         };
         match self.add(&link, event, &payload, Some(request)).await {
             Ok(Some((number, false))) => Ok(format!("event {number}")),
-            Ok(Some((number, true))) => Ok(format!("event {number}, as before")),
+            Ok(Some((number, true))) => Ok(format!("event {number} (already received)")),
             Ok(None) => Ok(Rejection::NoNews.to_string()),
             // Forges switch hooks off that are refused.
             Err(error) if matches!(error.downcast_ref(), Some(ProposeError::Rejected(_))) => {
@@ -146,6 +151,6 @@ impl Events {
             .lock()
             .entry(repository.to_owned())
             .and_modify(|next| *next = if *next <= now { soon } else { soon.min(*next) });
-        format!("left to the next poll: {why}")
+        format!("deferred to the next poll: {why}")
     }
 }

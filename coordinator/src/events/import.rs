@@ -162,7 +162,7 @@ impl Events {
         };
         let Some(result) = outcome.result.filter(|_| outcome.conclusion == Conclusion::Success)
         else {
-            return Ok(Some(failure(format!("the import failed: {}", outcome.message))));
+            return Ok(Some(failure(format!("cannot fetch the commit: {}", outcome.message))));
         };
         let documents = self.documents.of(key.0.into());
         let read = unless_gone(blocking(move || documents.result(&result)).await?)?;
@@ -171,7 +171,7 @@ impl Events {
                 .start(&link, (key, &event.definition), (payload, is_moved), imported)
                 .await
                 .map(Some),
-            None => Ok(Some(failure("what the import left is lost".to_owned()))),
+            None => Ok(Some(failure("the result of the source fetch job was lost".to_owned()))),
         }
     }
 
@@ -190,13 +190,14 @@ impl Events {
             false => EventEnd { notes: vec![why.to_owned()], ..EventEnd::default() },
         };
         Ok(if pull["state"] != "open" {
-            Some(note("it has gone, and never ran"))
+            Some(note("the pull request was closed before its workflows ran"))
         } else if pull["head"]["sha"] != *event.commit {
-            Some(note("a newer commit took its place"))
+            Some(note("superseded by a newer commit"))
         } else if pull["base"]["ref"] != payload["pull_request"]["base"]["ref"] {
-            Some(note("it was moved to another base since"))
+            Some(note("the pull request's base branch has changed"))
         } else {
-            let why = "the pull request has conflicts: push to it, or once they have gone say `stead approve` of this event";
+            let why = "the pull request has merge conflicts: push a fix, or run `stead approve` \
+                 for this event once they are resolved";
             (pull["mergeable"] == false).then(|| failure(why.to_owned()))
         })
     }
@@ -212,7 +213,7 @@ impl Events {
         let found = self.find(link, Duration::ZERO).await?;
         if after.is_some() {
             // While the forge's git is away or refuses the token, the event waits as it does for the API, and uses up no try.
-            link.api.refs(&found).await.context("its commit cannot be fetched")?;
+            link.api.refs(&found).await.context("cannot fetch the commit")?;
         }
         let mut wanted = wanted(event, payload, &found);
         let has_failed_before = |(_, it): (u64, &Event)| {
@@ -231,7 +232,7 @@ impl Events {
         if event.commit.is_empty() {
             // By its very name: asked for `refs/tags/v1`, git also takes a branch that is called so.
             let Some(commit) = link.api.refs(&found).await?.remove(&event.git_ref) else {
-                return Ok(Some(failure(format!("{} has no `{}`", found.name, event.git_ref))));
+                return Ok(Some(failure(format!("{} has no ref `{}`", found.name, event.git_ref))));
             };
             // Pushes that came after it run after it, so it must not have their commits.
             let state = self.replica.view();
@@ -275,7 +276,7 @@ impl Events {
             [submission.to_bytes(), serde_json::to_vec(&spec)?, sealed],
         );
         let put = blocking(move || documents.put_many(blobs.iter().map(Vec::as_slice))).await??;
-        let [submission, spec, _] = put[..] else { anyhow::bail!("nothing was stored") };
+        let [submission, spec, _] = put[..] else { anyhow::bail!("the store returned no digest") };
         let (project, id) =
             (link.row.project.name.clone(), format!("event-{}-{KEY}", key.1).parse()?);
         let run = NewRun {
@@ -293,7 +294,11 @@ impl Events {
         let job = NewJob { labels: vec![IMPORT_LABEL.to_owned()], ..NewJob::alone(KEY, spec) };
         let proposal =
             Proposal::ImportEvent { event: key, after, run: Arc::new(run), job: Arc::new(job) };
-        self.replica.propose(proposal).await.context("its import cannot begin").map(|_| None)
+        self.replica
+            .propose(proposal)
+            .await
+            .context("cannot start the source fetch job")
+            .map(|_| None)
     }
 }
 
@@ -339,7 +344,7 @@ fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
         }
     }
     files.retain(|file| end.checks.iter().all(|it| it.0 != **file));
-    let text = "not tested with its base".to_owned();
+    let text = "Not tested against the new base branch".to_owned();
     let about = About::Words { conclusion: Some(Conclusion::Failure), text };
     end.checks.extend(files.into_iter().map(|file| (file.clone(), about.clone())));
     end.checks.truncate(WORKFLOWS_MAX);

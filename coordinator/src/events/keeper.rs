@@ -43,10 +43,10 @@ pub(super) enum Chore {
 impl Chore {
     const fn what(&self) -> &'static str {
         match self {
-            Self::Event(_) => "events wait",
-            Self::Tell(_) => "statuses wait",
-            Self::Poll(_) => "it cannot be polled",
-            Self::Fire(_) => "schedules wait",
+            Self::Event(_) => "cannot process events",
+            Self::Tell(_) => "cannot report commit statuses",
+            Self::Poll(_) => "cannot poll the repository",
+            Self::Fire(_) => "cannot start scheduled runs",
         }
     }
 }
@@ -181,8 +181,9 @@ impl Keeper<'_> {
                 AssertUnwindSafe(Box::pin(events.work(&chore, began_ms))).catch_unwind().await;
             (
                 chore,
-                result
-                    .unwrap_or_else(|_| Err(anyhow::anyhow!("a defect of the farm: see its log"))),
+                result.unwrap_or_else(|_| {
+                    Err(anyhow::anyhow!("internal error: see the coordinator's log"))
+                }),
             )
         });
     }
@@ -220,7 +221,7 @@ impl Keeper<'_> {
         match problem.map(|why| format!("{}: {why}", chore.what())) {
             Some(problem) => {
                 if !problems.contains_key(&chore) {
-                    tracing::warn!(repository, problem, "a repository has a problem");
+                    tracing::warn!(repository, problem, "repository has a problem");
                 }
                 problems.insert(chore, (repository, problem));
             }

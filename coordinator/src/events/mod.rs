@@ -122,7 +122,10 @@ impl Events {
             false => Ok(token),
         };
         let token = token.with_context(|| {
-            format!("give the token again: `stead forge add {forge} --token-file FILE`")
+            format!(
+                "cannot decrypt the forge's token: set it again with `stead forge add {forge} \
+                 --token-file FILE`"
+            )
         })?;
         Ok(Api { forge: account.forge, url: account.url.clone(), token })
     }
@@ -131,9 +134,10 @@ impl Events {
         let state = self.replica.view();
         let row =
             Arc::clone(&state.repository(name).ok_or(Rejection::RepositoryUnknown)?.definition);
-        let secrets = self
-            .secrets(&state, &row)
-            .context("its secrets cannot be opened: `stead project add` it again")?;
+        let secrets = self.secrets(&state, &row).context(
+            "cannot decrypt the repository's credentials: connect it again with `stead project \
+             add`",
+        )?;
         let api = self.api(&state, &row.forge, secrets.token)?;
         let bot = state.account(&row.forge).map(|it| it.bot.clone()).unwrap_or_default();
         Ok(Link { name: name.to_owned(), row, api, bot })
@@ -150,7 +154,7 @@ impl Events {
         let found = Arc::new(link.api.repository(&format!("repositories/{}", link.row.id)).await?);
         anyhow::ensure!(
             found.id == link.row.id,
-            "the forge shows another repository under its number"
+            "the forge returned a different repository for this repository id"
         );
         self.memory.found.lock().insert(link.name.clone(), (Arc::clone(&found), Instant::now()));
         Ok(found)
@@ -167,7 +171,7 @@ impl Events {
         let (documents, bytes) =
             (self.documents.of(link.row.project.id.into()), payload.to_string());
         let stored = blocking(move || documents.put_many([bytes.as_bytes()])).await??;
-        let payload = *stored.first().context("nothing was stored")?;
+        let payload = *stored.first().context("the store returned no digest")?;
         let event = Arc::new(NewEvent { payload, ..event });
         let effects = match self.replica.propose(Proposal::AddEvent { event, request }).await {
             Err(ProposeError::Rejected(Rejection::NoNews)) => return Ok(None),

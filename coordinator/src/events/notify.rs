@@ -65,7 +65,7 @@ impl Events {
         let Some(url) = url else {
             ensure!(
                 known.is_some(),
-                "project `{}` has no webhook `{name}`: `stead notify list`",
+                "project `{}` has no notification webhook `{name}`: see `stead notify list`",
                 project.name
             );
             self.replica
@@ -75,13 +75,13 @@ impl Events {
         };
         ensure!(
             !on.is_empty() && on.iter().all(|it| ENDS.contains(&it.as_str())),
-            "want `--on` of {}",
+            "invalid `--on`: expected one or more of {}",
             ENDS.join(", ")
         );
         let body = if body.is_empty() {
             Value::Null
         } else {
-            serde_json::from_str(&body).context("the body is no JSON")?
+            serde_json::from_str(&body).context("the webhook body is not valid JSON")?
         };
         let secret =
             match known.and_then(|it| self.target(it).ok()).filter(|it| it.url == url.as_str()) {
@@ -205,7 +205,7 @@ impl Events {
                 let is_lost = state.run(it.run).is_none() && it.conclusion == Conclusion::Failure;
                 let fate = is_lost.then(|| Fate {
                     delivered: false,
-                    answer: "its run is no longer kept".to_owned(),
+                    answer: "the run was deleted by retention".to_owned(),
                 });
                 settled.push(((number, it.run), fate));
                 continue;
@@ -258,9 +258,9 @@ impl Events {
         // Other errors name the address, which may be a secret.
         let status = match send(call.body(body)).await {
             Err(error @ steading_proto::forge::ForgeError::Away(_)) => return Err(error.into()),
-            other => other.ok().context("its answer cannot be read")?.status,
+            other => other.ok().context("cannot read the webhook's response")?.status,
         };
-        ensure!(!matches!(status, 408 | 429 | 500..), "it is answered with {status}");
+        ensure!(!matches!(status, 408 | 429 | 500..), "the webhook responded with status {status}");
         Ok(Fate { delivered: (200..300).contains(&status), answer: status.to_string() })
     }
 
@@ -268,7 +268,7 @@ impl Events {
         self.documents
             .sealer()
             .open_for_forge(&webhook.origin, &webhook.sealed)
-            .context("its address cannot be opened: add it again")
+            .context("cannot decrypt the webhook's URL: add the webhook again")
     }
 }
 
@@ -330,7 +330,7 @@ fn message(
         Conclusion::Success | Conclusion::Skipped
             if was_failing && !is_idle(run) && wants("recovery") =>
         {
-            ("recovery", "passes again")
+            ("recovery", "is passing again")
         }
         Conclusion::Success | Conclusion::Skipped => ("success", "passed"),
     };
@@ -382,18 +382,22 @@ fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
         if field("digest").is_empty() { field("commit") } else { field("digest") }
     );
     let words = match record.what.as_str() {
-        "request.asks" => format!("{request} asks for approval: {}", what.trim()),
-        "change.asks" => format!("{request} asks for other rules: {}", field("policy")),
+        "request.asks" => format!("{request} needs approval: {}", what.trim()),
+        "change.asks" => format!("{request} proposes new environment rules: {}", field("policy")),
         "request.emergency" => {
             format!("{} declared an emergency for {request}: {}", record.by, field("reason"))
         }
         "rollout.live" => format!("{what} is live in {}", field("environment")),
         "rollout.stuck" => {
-            format!("{request} is stuck: {}. By hand: {}", field("why"), field("by_hand"))
+            format!(
+                "{request} is stuck: {}. To resolve it manually: {}",
+                field("why"),
+                field("by_hand")
+            )
         }
         "rollout.returned" | "rollout.stopped" => format!(
             "{what} was {} in {}: {}",
-            &record.what[8..],
+            if record.what == "rollout.returned" { "rolled back" } else { "stopped" },
             field("environment"),
             field("why")
         ),

@@ -44,7 +44,7 @@ impl Of<'_> {
     /// Why nothing comes of it.
     pub(super) fn read(&self, kind: &str, payload: &mut Value) -> Result<News, String> {
         if payload["repository"]["id"] != self.id {
-            return Err("it is not of the project's repository".to_owned());
+            return Err("the payload is for a different repository than the project's".to_owned());
         }
         let is_draft = payload["pull_request"]["draft"] == true;
         let old_title = text(payload, "/changes/title/from").to_uppercase();
@@ -109,20 +109,22 @@ impl Of<'_> {
                     "/none",
                 )
             }
-            "ping" => return Err("the hook arrives".to_owned()),
+            "ping" => return Err("ping received".to_owned()),
             _ if EVENTS_OF_STRANGERS.contains(&kind) => {
                 return Err(format!(
-                    "`{kind}` gives a stranger's words to trusted code, and starts nothing here"
+                    "`{kind}` events are not supported, because they pass untrusted input to \
+                     trusted code"
                 ));
             }
-            _ => return Err("events of this kind start nothing here".to_owned()),
+            _ => return Err("this event type is not supported".to_owned()),
         };
-        let news = news
-            .ok_or_else(|| format!("its body is not that of a `{kind}` that starts something"))?;
+        let news = news.ok_or_else(|| {
+            format!("the payload is not a `{kind}` event that can trigger a workflow")
+        })?;
         let is_old = |ms: u64| self.now_ms.saturating_sub(ms) > AGE_MAX_MS;
         if self.cause == Cause::Hook && payload.pointer(dated).and_then(time_ms).is_some_and(is_old)
         {
-            return Err("it is more than a day old".to_owned());
+            return Err("the event is more than a day old".to_owned());
         }
         let News::Event(event) = news else { return Ok(news) };
         if kind == "push" && payload["created"].is_null() {
@@ -136,7 +138,7 @@ impl Of<'_> {
             true => Ok(News::Event(event)),
             false if event.activity == "closed" => Ok(News::Gone(event.moved)),
             false => Err(format!(
-                "no workflow of the default branch listens to `{}` of `{kind}`",
+                "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
                 event.activity
             )),
         }

@@ -35,8 +35,8 @@ impl Events {
         request: v1::AddRepositoryRequest,
     ) -> anyhow::Result<v1::AddRepositoryResponse> {
         let v1::AddRepositoryRequest { forge, name, token, poll_ms, without_hook, .. } = request;
-        ensure!(is_name(&name), "a repository is named `FORGE:OWNER/NAME`");
-        ensure!(poll_ms == 0 || POLL_MS.contains(&poll_ms), "want `--poll` from 1s to 1d");
+        ensure!(is_name(&name), "invalid repository name: expected `FORGE:OWNER/NAME`");
+        ensure!(poll_ms == 0 || POLL_MS.contains(&poll_ms), "`--poll` must be between 1s and 1d");
         let (state, name) = (self.replica.view(), name.to_ascii_lowercase());
         let known = state.repository(&name).map(|it| &it.definition).filter(|it| it.forge == forge);
         let mut secrets = known.and_then(|known| self.secrets(&state, known)).unwrap_or_default();
@@ -51,21 +51,23 @@ impl Events {
         if known.is_some() && found.as_ref().is_err_and(|it| it.status() == Some(404)) {
             found = api.repository(&format!("repos/{name}")).await;
         }
-        let found = found
-            .with_context(|| format!("forge `{forge}` does not show `{name}` to the token"))?;
+        let found = found.with_context(|| {
+            format!("cannot access `{name}` on forge `{forge}` with this token")
+        })?;
         let mut others = state.repositories_of(project.id).filter(|(other, _)| *other != name);
         if let Some((other, _)) =
             others.find(|(_, it)| (&it.definition.forge, it.definition.id) == (&forge, found.id))
         {
             bail!(
-                "the project has it as `{other}`, and it goes on working: say that name, or see runbooks/checks.md"
+                "this repository is already connected to the project as `{other}`, and still \
+                 works under that name: use that name, or see ops/runbooks/checks.md"
             );
         }
         // What the first poll asks. Where that failed, the repository would be there without its hook.
-        api.refs(&found).await.context("its branches cannot be listed, so it is not added")?;
+        api.refs(&found).await.context("the repository was not added: cannot list its branches")?;
         api.pulls(&found)
             .await
-            .context("its pull requests cannot be listed, so it is not added")?;
+            .context("the repository was not added: cannot list its pull requests")?;
         if secrets.hook.is_empty() || known.is_some_and(|it| it.id != found.id) {
             secrets.hook = hex::encode(steading_base::random_bytes::<32>()?);
         }
@@ -100,7 +102,9 @@ impl Events {
                 .await?;
         }
         if self.replica.view().repository(&name).is_some_and(|it| !it.is_known) {
-            self.poll(&name).await.context("it is added in part: say this again")?;
+            self.poll(&name)
+                .await
+                .context("the repository was only partially added, so run this command again")?;
         }
         let hook_url = self.hook_url(project).filter(|_| !without_hook).unwrap_or_default();
         let mut answer = v1::AddRepositoryResponse {
@@ -140,18 +144,21 @@ impl Events {
         let link = match (meant.next(), meant.next()) {
             (Some(name), None) => self.link(name)?,
             _ if names.is_empty() => bail!(
-                "project `{}` has no repository at a forge: `stead project add --help`",
+                "project `{}` is not connected to a repository: see `stead project add --help`",
                 project.name
             ),
-            _ => bail!("say `--repository`, one of {}", names.join(", ")),
+            _ => bail!("pass `--repository` with one of {}", names.join(", ")),
         };
         let inputs = BTreeMap::from_iter(inputs);
         let bytes: usize = inputs.iter().map(|(name, value)| name.len() + value.len()).sum();
         ensure!(
             bytes <= INPUTS_BYTES_MAX,
-            "the inputs have {bytes} bytes, and may have {INPUTS_BYTES_MAX}"
+            "the inputs are too large: {bytes} bytes, the limit is {INPUTS_BYTES_MAX}"
         );
-        ensure!((1..=REF_BYTES_MAX).contains(&file.len()), "name the workflow's file");
+        ensure!(
+            (1..=REF_BYTES_MAX).contains(&file.len()),
+            "the workflow file name is missing or too long"
+        );
         let said = json!([link.name, file, asked, inputs]).to_string();
         let [branch, tag] = ["heads", "tags"].map(|kind| format!("refs/{kind}/{asked}"));
         let git_ref = match asked.as_str() {
@@ -165,7 +172,7 @@ impl Events {
             _ => branch,
         };
         // A pull request's would be a stranger's code with the project's secrets.
-        ensure!(is_ref(&git_ref), "`{asked}` is no branch and no tag");
+        ensure!(is_ref(&git_ref), "`{asked}` is not a branch or tag");
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, said.as_bytes());
         let (actor, id) = (by.to_string(), request_id.parse()?);
         let request = Request { project: project.name.clone(), principal: by, id, body };
@@ -177,6 +184,6 @@ impl Events {
             ..new_event(&link.name, Cause::Person, "workflow_dispatch")
         };
         let added = self.add(&link, event, &json!({"inputs": inputs}), Some(request)).await?;
-        Ok(added.context("no event was made")?.0)
+        Ok(added.context("no event was created")?.0)
     }
 }

@@ -137,7 +137,8 @@ impl Events {
         found: &Found,
         (cause, actor): (Cause, String),
     ) -> anyhow::Result<()> {
-        let (git_ref, title) = (found.default_ref.clone(), "the default branch is read".to_owned());
+        let (git_ref, title) =
+            (found.default_ref.clone(), "Read workflows from the default branch".to_owned());
         let look = NewEvent { git_ref, actor, title, ..new_event(&link.name, cause, "") };
         self.add(link, look, &json!({}), None).await.map(drop)
     }

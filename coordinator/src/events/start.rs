@@ -99,7 +99,7 @@ impl Events {
     ) -> anyhow::Result<EventEnd> {
         anyhow::ensure!(
             is_commit(&imported.commit) && payload.is_object(),
-            "the import names no commit"
+            "the source fetch job returned no commit"
         );
         let (found, imported) = (self.find(link, Duration::MAX).await?, Arc::new(imported));
         let texts = Arc::clone(&imported);
@@ -170,19 +170,20 @@ impl Events {
                                         .iter()
                                         .any(|it| matches!(it.1, About::Run { .. }))) =>
                         {
-                            anyhow::bail!("{name} is not started yet: {}", status.message())
+                            anyhow::bail!("cannot start {name} yet: {}", status.message())
                         }
                         Err(status) => {
-                            end.failure = format!("{name} was not started: {}", status.message());
+                            end.failure = format!("cannot start {name}: {}", status.message());
                             failed(format!("not started: {}", status.message()))
                         }
                     },
                     Err(NoMatch::Event(_)) if event.file.is_empty() => continue,
                     // A check that is required would be waited for for ever. Not of a push, whose commit may
                     // be another branch's too, and have failed there.
-                    Err(NoMatch::Paths) if event.pull > 0 && !is_shared => {
-                        (Some(Conclusion::Skipped), "not needed: no path matches".to_owned())
-                    }
+                    Err(NoMatch::Paths) if event.pull > 0 && !is_shared => (
+                        Some(Conclusion::Skipped),
+                        "skipped: no changed file matches the path filter".to_owned(),
+                    ),
                     Err(why) => (None, why.to_string()),
                 },
             };
@@ -197,7 +198,7 @@ impl Events {
             end.checks.extend(is_told.then_some((path, About::Words { conclusion, text: why })));
         }
         if end.checks.is_empty() && end.notes.is_empty() {
-            end.notes.push(format!("no workflow listens to `{}`", event.kind));
+            end.notes.push(format!("no workflow is triggered by `{}`", event.kind));
         }
         Ok(end)
     }
@@ -287,19 +288,21 @@ impl Start<'_> {
             // Who approves a stranger's commit wants it tested.
             .filter(|_| ["push", "pull_request"].contains(&kind.as_str()) && !self.event.foreign);
         Some(match skip {
-            _ if files.is_empty() => "it has no workflows, as in .github/workflows".to_owned(),
-            _ if kind.is_empty() => format!("it has {} workflow(s)", files.len()),
+            _ if files.is_empty() => {
+                "the commit has no workflow files, for example in .github/workflows".to_owned()
+            }
+            _ if kind.is_empty() => format!("found {} workflow(s)", files.len()),
             _ if *cause == Cause::Hook
                 && !actor.is_empty()
                 && !self.is_moved
                 && actor.eq_ignore_ascii_case(&self.link.bot) =>
             {
-                format!("what `{actor}` does starts nothing")
+                format!("events caused by the bot account `{actor}` do not start runs")
             }
             _ if !files.iter().any(|it| is_meant(file, &it.path)) => {
                 format!("`{git_ref}` has no workflow `{file}`")
             }
-            Some(skip) => format!("its message says `{}`", skip.trim()),
+            Some(skip) => format!("skipped: the commit message contains `{}`", skip.trim()),
             None => return None,
         })
     }
@@ -352,7 +355,7 @@ fn read(imported: &Imported) -> Vec<File> {
             .texts
             .get(path)
             .cloned()
-            .unwrap_or_else(|| Err(format!("{path} is no file")))?;
+            .unwrap_or_else(|| Err(format!("{path} is not a file")))?;
         let mut lacks = None;
         let Ok::<_, Infallible>(called) = gather(path, text.as_bytes(), &mut |name| {
             Ok(imported
@@ -392,7 +395,7 @@ fn listed(files: &[File]) -> Vec<Workflow> {
                 left = rest;
                 it
             }
-            None => bare("its inputs and schedules are too long to be kept"),
+            None => bare("the workflow's inputs and schedules are too large to store"),
         }
     };
     files.iter().map(list).collect()
@@ -406,7 +409,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
             None => listens.push(trigger.event.clone()),
         }
         if !KINDS.contains(&trigger.event.as_str()) {
-            problems.push(format!("`{}` starts nothing here", trigger.event));
+            problems.push(format!("the `{}` trigger is not supported", trigger.event));
         }
         for (at, cron) in trigger.filter("cron").unwrap_or_default().iter().enumerate() {
             let zone = trigger
@@ -417,7 +420,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
             let schedule = Schedule { cron: cron.clone(), zone, ..Schedule::default() };
             match clock::read(&schedule) {
                 Ok(_) if schedules.len() < LISTED_MAX => schedules.push(schedule),
-                Ok(_) => problems.push(format!("only its first {LISTED_MAX} schedules fire")),
+                Ok(_) => problems.push(format!("only the first {LISTED_MAX} schedules are used")),
                 Err(why) => problems.push(why),
             }
         }

@@ -219,18 +219,19 @@ fn last_since(state: &State, report: &Report) -> Option<u64> {
 
 fn describe(state: &State, run: &Run) -> String {
     let (id, took) = (run.id, duration_text(run.finished.since_ms(run.created)));
+    let after = if run.retries > 0 { "a retry" } else { took.as_str() };
     match (run.conclusion, first_failed(state, id)) {
-        (None, _) => format!("{id} goes on"),
+        (None, _) => format!("In progress ({id})"),
         (Some(Conclusion::Failure), Some(job)) => {
             format!(
-                "{} failed: {}",
+                "Failing after {after}: {}: {}",
                 job.definition.name,
                 job.outcome().map_or("", |it| &it.message)
             )
         }
-        (Some(Conclusion::Failure), None) => format!("{id} failed"),
-        (Some(Conclusion::Cancelled), _) => format!("{id} was cancelled"),
-        (Some(_), _) if run.retries > 0 => format!("{id} passed when it was retried"),
-        (Some(_), _) => format!("{id} passed in {took}"),
+        (Some(Conclusion::Failure), None) => format!("Failing after {after} ({id})"),
+        (Some(Conclusion::Cancelled), _) => format!("Cancelled ({id})"),
+        (Some(_), _) if run.retries > 0 => format!("Successful after a retry ({id})"),
+        (Some(_), _) => format!("Successful in {took} ({id})"),
     }
 }

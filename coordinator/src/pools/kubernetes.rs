@@ -102,7 +102,7 @@ impl Kubernetes {
             anyhow::Ok((head.status, body.map_err(|error| anyhow!(error))?.to_bytes()))
         };
         let answer = tokio::time::timeout(CALL_MAX, call).await;
-        let (code, answer) = answer.context("Kubernetes does not answer")??;
+        let (code, answer) = answer.context("the request to Kubernetes timed out")??;
         if code.is_success() {
             return Ok(answer);
         }
@@ -134,7 +134,7 @@ impl Kubernetes {
                 Some(_) | None => return Ok(objects),
             }
         }
-        Err(anyhow!("there are more than {} of them", PAGES_MAX * PAGE_OBJECTS))
+        Err(anyhow!("too many objects: the limit is {}", PAGES_MAX * PAGE_OBJECTS))
     }
 }
 
@@ -162,9 +162,11 @@ async fn connect(authority: &str, ca: &Path) -> anyhow::Result<TlsStream<TcpStre
         stream.set_nodelay(true)?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     };
-    connect.await.with_context(|| format!("connect to {authority}"))
+    connect.await.with_context(|| format!("cannot connect to {authority}"))
 }
 
 async fn read(path: &Path) -> anyhow::Result<String> {
-    tokio::fs::read_to_string(path).await.with_context(|| format!("read `{}`", path.display()))
+    tokio::fs::read_to_string(path)
+        .await
+        .with_context(|| format!("cannot read `{}`", path.display()))
 }

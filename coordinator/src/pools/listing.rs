@@ -47,15 +47,16 @@ impl Listing {
     ) -> anyhow::Result<Self> {
         let templates = kubernetes.list::<Value>(&format!("{namespace}/podtemplates?")).await;
         let mut listing = Self::default();
-        for object in templates.context("list the templates")?.iter().filter(|it| is_pool(it)) {
+        for object in templates.context("cannot list PodTemplates")?.iter().filter(|it| is_pool(it))
+        {
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             listing
                 .templates
                 .insert(name, Template::read(object, farm).map_err(|it| format!("{it:#}")));
         }
-        ensure!(listing.templates.len() <= POOLS_MAX, "there are more than {POOLS_MAX} pools");
+        ensure!(listing.templates.len() <= POOLS_MAX, "too many pools: the limit is {POOLS_MAX}");
         let path = format!("{namespace}/pods?labelSelector={POOL_LABEL}&");
-        for object in kubernetes.list::<Object>(&path).await.context("list the pods")? {
+        for object in kubernetes.list::<Object>(&path).await.context("cannot list pods")? {
             let (pod, details) = object.read();
             listing.details.insert(pod.name.clone(), details);
             listing.pods.push(pod);

@@ -140,7 +140,7 @@ impl<'a> Keeper<'a> {
             }
             let problem = self.look().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
             if !problem.is_empty() && problem != self.problem {
-                tracing::warn!(problem, "the pools are not kept as they should be");
+                tracing::warn!(problem, "cannot reconcile the pools");
             }
             (self.problem, self.list_by) = (problem, Instant::now() + LISTED_MAX);
             let plan = self.plan();
@@ -166,7 +166,11 @@ impl<'a> Keeper<'a> {
         let deleted = self.delete(&plan).await;
         token.and(proposed).and(deleted)?;
         let has_pools = !self.listing.templates.is_empty();
-        ensure!(has_pools, "no PodTemplate of `{}` is a pool", self.pools.setting.namespace);
+        ensure!(
+            has_pools,
+            "no PodTemplate in namespace `{}` defines a pool",
+            self.pools.setting.namespace
+        );
         Ok(())
     }
 
@@ -213,10 +217,10 @@ impl<'a> Keeper<'a> {
             let pods = (tally.create as usize).min(CHANGES_MAX);
             match self.create(template, pods).await {
                 Ok(()) => {
-                    tracing::info!(pool, pods, "pods made");
+                    tracing::info!(pool, pods, "pods created");
                     self.refused.retain(|of, refused| of != pool || refused.has_ended);
                 }
-                Err(error) => self.rest(pool, format!("a pod was not made: {error:#}"), false),
+                Err(error) => self.rest(pool, format!("cannot create a pod: {error:#}"), false),
             }
         }
     }
@@ -239,7 +243,7 @@ impl<'a> Keeper<'a> {
 
     fn rest(&mut self, pool: &str, why: String, has_ended: bool) {
         let first = self.refused.get(pool).map(|refused| refused.first).unwrap_or_else(|| {
-            tracing::warn!(pool, why, "a pool cannot grow");
+            tracing::warn!(pool, why, "cannot scale up a pool");
             self.led()
         });
         self.refused
@@ -249,7 +253,7 @@ impl<'a> Keeper<'a> {
     async fn propose(&self, plan: &Plan) -> anyhow::Result<()> {
         let mut proposals = Vec::new();
         for name in plan.drain.iter().take(CHANGES_MAX).cloned() {
-            tracing::info!(name, "a pool drains an agent");
+            tracing::info!(name, "draining a pool's agent");
             let request = DRAIN_REQUEST.parse()?;
             proposals.push(Proposal::DrainAgent { name, request, deadline_ms: None });
         }
@@ -257,7 +261,7 @@ impl<'a> Keeper<'a> {
         proposals
             .extend(gone.map(|&(agent, incarnation)| Proposal::RetireAgent { agent, incarnation }));
         let proposed = proposals.into_iter().map(|proposal| self.pools.replica.propose(proposal));
-        try_join_all(proposed).await.context("drain and retire agents")?;
+        try_join_all(proposed).await.context("cannot drain or retire agents")?;
         Ok(())
     }
 
@@ -270,7 +274,7 @@ impl<'a> Keeper<'a> {
             // The next one may well end as this one did, and at once.
             if pod.phase == Phase::Ended && state.agent_by_name(&pod.name).is_none() {
                 let said = self.listing.details.get(&pod.name).map_or("", |it| it.said.as_str());
-                let why = format!("pod `{}` ended before it had an agent: {said}", pod.name);
+                let why = format!("pod `{}` exited before its agent registered: {said}", pod.name);
                 self.rest(&pod.pool, why, true);
             }
         }
@@ -296,7 +300,7 @@ impl<'a> Keeper<'a> {
         };
         match error.downcast_ref::<Refusal>().map(|refusal| refusal.code) {
             Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT) => Ok(()),
-            Some(_) | None => Err(error.context(format!("delete pod `{}`", pod.name))),
+            Some(_) | None => Err(error.context(format!("cannot delete pod `{}`", pod.name))),
         }
     }
 

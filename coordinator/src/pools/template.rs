@@ -83,11 +83,14 @@ impl Template {
         let (container, agent) = containers
             .enumerate()
             .find(|(_, it)| it["name"] == CONTAINER)
-            .with_context(|| format!("it has no container `{CONTAINER}`"))?;
+            .with_context(|| format!("no container is named `{CONTAINER}`"))?;
         let mut args: Vec<String> =
             serde_json::from_value(agent["args"].clone()).unwrap_or_default();
         if let Some(flag) = TOLD.iter().find(|flag| argument(&args, flag).is_some()) {
-            bail!("its agent has the argument {flag}, which the leader gives: take it out");
+            bail!(
+                "the agent container has the argument {flag}, which the coordinator sets \
+                 itself: remove it"
+            );
         }
         let mut pool = pool(object, resources(agent)?)?;
         let labels = setting(object, "labels").unwrap_or_default();
@@ -95,7 +98,10 @@ impl Template {
 
         let grace_s = pod["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap_or_default();
         let window_ms = grace_s.saturating_mul(1_000).saturating_sub(SIGNAL_MS);
-        ensure!(window_ms > 0, "`terminationGracePeriodSeconds` is {grace_s}, want 2 or more");
+        ensure!(
+            window_ms > 0,
+            "invalid `terminationGracePeriodSeconds`: expected 2 or more, found {grace_s}"
+        );
         args.extend([
             format!("--pool={}", pool.name),
             format!("--slots={}", pool.slots),
@@ -139,17 +145,17 @@ fn pool(object: &Value, resources: Resources) -> anyhow::Result<Pool> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     ensure!(
         is_label(&name) && name.len() <= NAME_BYTES_MAX,
-        "its name has a dot, or more than {NAME_BYTES_MAX} letters"
+        "the name must not contain a dot or be longer than {NAME_BYTES_MAX} characters"
     );
     if let Some((unknown, _)) = settings(object).find(|(key, _)| !SETTINGS.contains(key)) {
-        bail!("there is no annotation `{PREFIX}{unknown}`; there are {}", SETTINGS.join(", "));
+        bail!("unknown annotation `{PREFIX}{unknown}`: expected one of {}", SETTINGS.join(", "));
     }
     let number = |key: &str, default: Option<u32>, (least, most): (u32, u32)| {
         let text = setting(object, key);
         let number = text.map_or(default, |text| text.parse().ok());
         number.filter(|number| (least..=most).contains(number)).with_context(|| {
             let text = text.map_or("missing".to_owned(), |text| format!("`{text}`"));
-            format!("`{PREFIX}{key}` is {text}, want a number from {least} to {most}")
+            format!("`{PREFIX}{key}` is {text}: expected a number from {least} to {most}")
         })
     };
     let ms =
@@ -158,7 +164,7 @@ fn pool(object: &Value, resources: Resources) -> anyhow::Result<Pool> {
     let cores = resources.cpu_milli.div_ceil(1_000).min(SLOTS_MAX);
     let spot = setting(object, "spot").unwrap_or("false");
     let fallback = setting(object, "fallback").map(str::to_owned);
-    ensure!(fallback.as_ref() != Some(&name), "`{PREFIX}fallback` names this very pool");
+    ensure!(fallback.as_ref() != Some(&name), "`{PREFIX}fallback` must name a different pool");
     Ok(Pool {
         min: number("min", Some(0), (0, AGENTS_MAX as u32))?,
         max,
@@ -166,10 +172,9 @@ fn pool(object: &Value, resources: Resources) -> anyhow::Result<Pool> {
         idle_ms: ms("idle-seconds", IDLE_SECONDS_DEFAULT)?,
         fallback,
         fallback_ms: ms("fallback-seconds", FALLBACK_SECONDS_DEFAULT)?,
-        spot: spot
-            .parse()
-            .ok()
-            .with_context(|| format!("`{PREFIX}spot` is `{spot}`, want true or false"))?,
+        spot: spot.parse().ok().with_context(|| {
+            format!("invalid `{PREFIX}spot`: expected true or false, found `{spot}`")
+        })?,
         slots: number("slots", Some(cores), (1, SLOTS_MAX))?,
         resources,
         name,
@@ -199,11 +204,13 @@ fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<Str
     let containers = argument(args, "--containers").unwrap_or("off");
     ensure!(
         containers != "shared" || spec["hostUsers"] != false,
-        "`--containers shared` wants more users than a pod has: take the component `containers`"
+        "`--containers shared` needs more user ids than a pod with `hostUsers: false` has: use \
+         the `containers` Kustomize component"
     );
     ensure!(
         containers != "off" || !own.contains('='),
-        "a label stands for an image, and its agent runs no containers: take the component `containers`"
+        "a label maps to a container image, but the agent has containers disabled: use the \
+         `containers` Kustomize component"
     );
     let is_arm = match spec["nodeSelector"]["kubernetes.io/arch"].as_str() {
         Some(architecture) => architecture == "arm64",
@@ -217,7 +224,7 @@ fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<Str
     let more = own.split(',').chain(OWN_LABELS.into_iter().filter(has));
     let labels = host_labels(if is_arm { "aarch64" } else { "x86_64" }, more);
     let surplus = labels.len().saturating_sub(LABELS_MAX);
-    ensure!(surplus == 0, "`{PREFIX}labels` has {surplus} more than an agent may have");
+    ensure!(surplus == 0, "`{PREFIX}labels` exceeds an agent's label limit by {surplus}");
     let takes = match argument(args, "--foreign") {
         None => Takes::Ordinary,
         Some("also") => Takes::Both,
@@ -230,7 +237,7 @@ fn resources(container: &Value) -> anyhow::Result<Resources> {
     let needed = |name| {
         let amount = amount(container, name)?.filter(|amount| *amount > 0.0);
         amount.with_context(|| {
-            format!("its agent does not say how much {name} it has: give it `resources`")
+            format!("the agent container has no {name} request or limit: set `resources`")
         })
     };
     Ok(Resources {
@@ -243,7 +250,7 @@ fn resources(container: &Value) -> anyhow::Result<Resources> {
 fn amount(container: &Value, name: &str) -> anyhow::Result<Option<f64>> {
     let said = |kind: &str| container["resources"][kind][name].as_str();
     let Some(text) = said("requests").or_else(|| said("limits")) else { return Ok(None) };
-    quantity(text).map(Some).with_context(|| format!("`{text}` is no amount of {name}"))
+    quantity(text).map(Some).with_context(|| format!("invalid {name} quantity `{text}`"))
 }
 
 /// As Kubernetes writes amounts: `3400m`, `11Gi`, `1e3`.
@@ -306,26 +313,31 @@ mod tests {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
         let many: Vec<String> = (0..17).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
-            (notes, "steading.dev/labels", json!(many.join(",")), "1 more than an agent may have"),
-            (agent, "args", json!([]), "its agent runs no containers"),
-            ("/template/spec", "hostUsers", json!(false), "more users than a pod has"),
-            (notes, "steading.dev/max", json!("many"), "is `many`, want a number from 0 to 10000"),
+            (notes, "steading.dev/labels", json!(many.join(",")), "label limit by 1"),
+            (agent, "args", json!([]), "the agent has containers disabled"),
+            ("/template/spec", "hostUsers", json!(false), "more user ids than a pod"),
+            (
+                notes,
+                "steading.dev/max",
+                json!("many"),
+                "is `many`: expected a number from 0 to 10000",
+            ),
             (notes, "steading.dev/max", Value::Null, "`steading.dev/max` is missing"),
-            (notes, "steading.dev/slots", json!("0"), "want a number from 1 to 256"),
-            (notes, "steading.dev/spot", json!("yes"), "want true or false"),
+            (notes, "steading.dev/slots", json!("0"), "expected a number from 1 to 256"),
+            (notes, "steading.dev/spot", json!("yes"), "expected true or false"),
             (
                 notes,
                 "steading.dev/maks",
                 json!("1"),
-                "no annotation `steading.dev/maks`; there are min",
+                "unknown annotation `steading.dev/maks`: expected one of min",
             ),
-            (notes, "steading.dev/fallback", json!("p"), "names this very pool"),
-            ("/metadata", "name", json!("a.b"), "its name has a dot"),
-            (agent, "name", json!("main"), "it has no container `agent`"),
-            (agent, "args", json!(["--slots", "2"]), "--slots, which the leader gives"),
-            (agent, "resources", json!({}), "does not say how much cpu it has"),
-            ("/template/spec", "terminationGracePeriodSeconds", json!(1), "want 2 or more"),
-            ("", "template", json!(7), "it has no container"),
+            (notes, "steading.dev/fallback", json!("p"), "must name a different pool"),
+            ("/metadata", "name", json!("a.b"), "name must not contain a dot"),
+            (agent, "name", json!("main"), "no container is named `agent`"),
+            (agent, "args", json!(["--slots", "2"]), "--slots, which the coordinator sets"),
+            (agent, "resources", json!({}), "has no cpu request or limit"),
+            ("/template/spec", "terminationGracePeriodSeconds", json!(1), "expected 2 or more"),
+            ("", "template", json!(7), "no container is named"),
         ] {
             let mut object = object();
             object.pointer_mut(at).unwrap()[key] = value;

@@ -49,7 +49,10 @@ impl Kept {
     ) -> anyhow::Result<()> {
         let path = format!("{namespace}/secrets/{SECRET}");
         self.written = None;
-        let secret = kubernetes.call("GET", &path, None).await.context("read the agents' token")?;
+        let secret = kubernetes
+            .call("GET", &path, None)
+            .await
+            .context("cannot read the Secret with the agents' join token")?;
         let secret: Value = serde_json::from_slice(&secret)?;
         let there = secret["data"]["token"].as_str().and_then(|it| STANDARD.decode(it).ok());
         let is_fresh = |token: &String| is_fresh(&replica.view(), token);
@@ -67,10 +70,13 @@ impl Kept {
                 by: "coordinator:pools".parse()?,
             };
             let made = credentials.make_token(replica, wanted).await;
-            self.made = Some(made.context("make a token for agents")?.to_string());
+            self.made = Some(made.context("cannot create a join token for agents")?.to_string());
         }
         let patch = json!({"stringData": {"token": self.made}});
-        kubernetes.call("PATCH", &path, Some(&patch)).await.context("write the agents' token")?;
+        kubernetes
+            .call("PATCH", &path, Some(&patch))
+            .await
+            .context("cannot update the Secret with the agents' join token")?;
         self.written.clone_from(&self.made);
         Ok(())
     }

@@ -85,11 +85,13 @@ pub(super) fn of_pool(
     let pool = listing.template(name).map(|template| &template.pool);
     let fallback = pool.and_then(|pool| pool.fallback.as_deref());
     let refusal = match (listing.templates.get(name), refusal, fallback) {
-        (Some(Err(wrong)), ..) => format!("its template cannot be used: {wrong}"),
+        (Some(Err(wrong)), ..) => format!("invalid PodTemplate: {wrong}"),
         (_, Some(refusal), _) => refusal.to_owned(),
-        _ if tally.is_unwell => "its agents fall silent, end or take no jobs".to_owned(),
+        _ if tally.is_unwell => {
+            "the pool's agents keep disconnecting, exiting or declining jobs".to_owned()
+        }
         (_, _, Some(other)) if !listing.templates.contains_key(other) => {
-            format!("its fallback `{other}` is no pool")
+            format!("fallback pool `{other}` not found")
         }
         _ => String::new(),
     };

@@ -64,7 +64,7 @@ impl Promoter {
                 if let Err(status) = self.seal().await {
                     tracing::warn!(
                         why = status.message(),
-                        "the audit trail stays in the state for now"
+                        "cannot move audit records to the object store yet"
                     );
                     break;
                 }
@@ -145,18 +145,18 @@ impl Promoter {
     async fn segment(&self, name: &str) -> Result<Value, Status> {
         let lost = |what: &str| {
             Status::data_loss(format!(
-                "the audit trail is not whole: `{FOLDER}/{name}` {what} the object store"
+                "the audit trail is incomplete: `{FOLDER}/{name}` {what} the object store"
             ))
         };
         let bytes =
-            self.objects.object(&[FOLDER, name]).await?.ok_or_else(|| lost("is missing in"))?;
+            self.objects.object(&[FOLDER, name]).await?.ok_or_else(|| lost("is missing from"))?;
         let read = || {
             let envelope: Value =
                 serde_json::from_slice(&bytes).ok().filter(|_| name.ends_with(&sha256(&bytes)))?;
             serde_json::from_slice(&BASE64_STANDARD.decode(envelope["payload"].as_str()?).ok()?)
                 .ok()
         };
-        read().ok_or_else(|| lost("was changed in"))
+        read().ok_or_else(|| lost("was modified in"))
     }
 }
 

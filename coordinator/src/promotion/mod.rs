@@ -81,7 +81,7 @@ impl Promoter {
             };
             // The next look sees what came of it.
             if let Err(error) = self.replica.propose(review.into()).await {
-                tracing::debug!(%error, "requests were not reviewed");
+                tracing::debug!(%error, "cannot re-evaluate deployment requests");
             }
         }
     }

@@ -34,19 +34,21 @@ impl Promoter {
     ) -> Result<(RunId, u64), Status> {
         if matches!(self.documents.site(), steading_pipeline::Site::Alone(_)) {
             return Err(refused(
-                "that takes a farm; here say `stead run FILE --environment NAME --input environment=NAME --input release=DIGEST`",
+                "this command requires a farm; to deploy locally, run `stead run FILE \
+                 --environment NAME --input environment=NAME --input release=DIGEST`",
             ));
         }
         let name = wanted.environment.to_lowercase();
         let row = state.environment(project.id, &name).ok_or_else(|| {
             refused(format!(
-                "project `{}` has no environment `{name}`: `stead environment list`",
+                "project `{}` has no environment `{name}`: see `stead environment list`",
                 project.name
             ))
         })?;
         if row.policy.workflow.is_empty() {
             return Err(refused(format!(
-                "environment `{name}` names no `workflow` that deploys there: add one, and apply it"
+                "environment `{name}` has no deployment workflow: set `workflow` in its \
+                 definition and apply it"
             )));
         }
         let (number, release) = meant(state, project, (&name, &wanted)).map_err(refused)?;
@@ -139,7 +141,8 @@ fn meant<'a>(
         .and_then(|it| state.job(it.job))
     {
         return Err(format!(
-            "a rollout is under way in `{name}`: `stead cancel {}` takes that back, and `--to DIGEST --supersede` goes further",
+            "a rollout is in progress in `{name}`: run `stead cancel {}` to roll it back, or \
+             pass `--to DIGEST --supersede` to go back to an earlier release",
             job.run
         ));
     }
@@ -155,23 +158,25 @@ fn meant<'a>(
     });
     if let Some(job) = deploys.and_then(|it| state.job(it.job)) {
         return Err(format!(
-            "{0} deploys to `{name}` just now: say this again once it has ended, as by `stead cancel {0}`; or say `--to DIGEST --supersede`",
+            "{0} is currently deploying to `{name}`: try again after it finishes, cancel it \
+             with `stead cancel {0}`, or pass `--to DIGEST --supersede`",
             job.run
         ));
     }
     match stays[..] {
         _ if digest.is_empty() && targets.len() > 1 => Err(format!(
-            "say which to take back: {}",
+            "specify which release name to roll back: {}",
             Vec::from_iter(targets.iter().map(|it| it.0)).join(", ")
         )),
         [stay] => state
             .release(project.id, stay.release)
             .map(|it| (stay.release, it))
-            .ok_or_else(|| "that release is no longer kept".to_owned()),
+            .ok_or_else(|| "the release to roll back to is no longer retained".to_owned()),
         [] => Err(format!(
-            "nothing of the kind was live in `{name}` before, and was not returned: `stead environment show {name}`"
+            "nothing to roll back to: no matching release was previously live in `{name}`, \
+             other than releases that were rolled back; see `stead environment show {name}`"
         )),
-        _ => Err("that was live under several names: say `NAME@DIGEST`".to_owned()),
+        _ => Err("this digest was live under several release names: use `NAME@DIGEST`".to_owned()),
     }
 }
 
@@ -183,8 +188,10 @@ fn submission(
     order: Ordered,
 ) -> Result<Submission, Status> {
     let made = &documents.submission(&release.submission)?.submission;
-    let root =
-        made.source.parse().map_err(|_| Status::data_loss("the release's source has no digest"))?;
+    let root = made
+        .source
+        .parse()
+        .map_err(|_| Status::data_loss("the release has an invalid source digest"))?;
     let _held = check_source(documents.front(), &root)?;
     let source = tree::load(documents.front().store(), &root)
         .map_err(|error| Status::data_loss(error.to_string()))?;
@@ -209,7 +216,9 @@ fn submission(
     let takes = |name: &str| parsed.inputs(EVENT).iter().any(|it| it.name == name);
     if !takes("release") {
         return Err(refused(format!(
-            "`{file}` takes no release: give it `on: {{{EVENT}: {{inputs: {{release: {{}}, environment: {{}}}}}}}}`, and its job `x-steading: {{release: '${{{{ inputs.release }}}}'}}`"
+            "`{file}` has no `release` input: add `on: {{{EVENT}: {{inputs: {{release: {{}}, \
+             environment: {{}}}}}}}}` to the workflow and `x-steading: {{release: '${{{{ \
+             inputs.release }}}}'}}` to its job"
         )));
     }
     let given = [

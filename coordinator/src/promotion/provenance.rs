@@ -56,7 +56,7 @@ impl Promoter {
         let tenancy = run.definition.tenancy_for_releases();
         let project = tenancy
             .ok_or_else(|| {
-                refused("the runs of strangers, and of a forge's own CI, make no releases")
+                refused("untrusted runs and jobs of a forge's own CI cannot create releases")
             })?
             .project;
         let (documents, submission) =
@@ -67,12 +67,13 @@ impl Promoter {
         let is_farm = !matches!(self.documents.site(), Site::Alone(_));
         if is_farm && parsed.submission.dirty {
             return Err(refused(
-                "the source is not what its commit has, and makes no release: commit it",
+                "cannot create a release from a source with uncommitted changes: commit them first",
             ));
         }
         if is_farm && !parsed.submission.part.is_whole() {
             return Err(refused(
-                "a part of a pipeline makes no release: submit it without `--job` and `--matrix`",
+                "a partial run cannot create a release: submit the workflow without `--job` and \
+                 `--matrix`",
             ));
         }
         let tree = |text: &str| {
@@ -88,7 +89,7 @@ impl Promoter {
         .await??;
         if of_sboms.len() > SBOMS_MAX {
             return Err(refused(format!(
-                "`sbom` names {} files, at most {SBOMS_MAX}",
+                "`sbom` matches too many files: {}, the limit is {SBOMS_MAX}",
                 of_sboms.len()
             )));
         }
@@ -112,12 +113,14 @@ impl Promoter {
         let bytes = statement.to_string();
         if bytes.len() > STATEMENT_BYTES_MAX {
             return Err(refused(format!(
-                "its provenance has {} bytes, at most {STATEMENT_BYTES_MAX}: release an archive",
+                "the release's provenance is too large: {} bytes, the limit is \
+                 {STATEMENT_BYTES_MAX}; release the files as an archive",
                 bytes.len()
             )));
         }
         let stored = blocking(move || documents.put_many([bytes.as_bytes()])).await??;
-        let statement = *stored.first().ok_or_else(|| Status::internal("nothing was stored"))?;
+        let statement =
+            *stored.first().ok_or_else(|| Status::internal("the store returned no digest"))?;
         let source = parsed.submission.source_of(Some(&run.definition.request.principal));
         let release = Arc::new(NewRelease {
             name: wanted.name.clone(),
@@ -145,7 +148,8 @@ impl Promoter {
         let read = blocking(move || documents.read("provenance", &statement)).await?;
         let statement = read.map_err(|error| match error {
             DocumentError::Missing { digest, .. } => Status::data_loss(format!(
-                "the release's provenance `{digest}` is lost from the store: see runbooks/cache.md"
+                "the release's provenance `{digest}` is missing from the store: see \
+                 ops/runbooks/cache.md"
             )),
             error => error.into(),
         })?;
@@ -257,7 +261,8 @@ fn subjects(
         }
         _ => {
             return Err(refused(
-                "a release is some files, or one image by its digest: `REPOSITORY@sha256:…`, never a tag",
+                "a release must be either a set of files or one image referenced by digest \
+                 (`REPOSITORY@sha256:…`), not by tag",
             ));
         }
     };
@@ -284,10 +289,11 @@ fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
         let digest = digest.filter(|_| !path.contains(['\\', '\n', '\r']));
         let digest = digest.ok_or_else(|| {
             refused(format!(
-                "`{path}` is a link, or has a name that `sha256sum` cannot list: release an archive"
+                "`{path}` is a symlink or has a name that `sha256sum` cannot list: release the \
+                 files as an archive"
             ))
         })?;
-        let lost = |why: String| Status::data_loss(format!("`{path}` cannot be hashed: {why}"));
+        let lost = |why: String| Status::data_loss(format!("cannot hash `{path}`: {why}"));
         let mut file = front.open_blocking(DigestFunction::Blake3, &digest)?;
         let (mut theirs, mut ours) = (Context::new(&SHA256), blake3::Hasher::new());
         while let Some(len @ 1..) = file
@@ -301,7 +307,7 @@ fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
         }
         match *ours.finalize().as_bytes() == digest.hash {
             true => Ok((path, hex::encode(theirs.finish()))),
-            false => Err(lost("the store has other bytes under its digest".to_owned())),
+            false => Err(lost("the stored content does not match its digest".to_owned())),
         }
     };
     entries.into_iter().map(sum).collect()

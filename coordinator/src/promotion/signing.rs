@@ -70,7 +70,7 @@ pub fn read_pem(text: &str) -> anyhow::Result<Vec<Vec<u8>>> {
     );
     anyhow::ensure!(
         !keys.is_empty(),
-        "that is no public key: `stead keys export` prints the farm's"
+        "no public key found: run `stead keys export` to print the farm's public keys"
     );
     Ok(keys)
 }
@@ -92,10 +92,10 @@ pub fn open(envelope: &[u8], kind: &str, keys: &[Vec<u8>]) -> anyhow::Result<(Ve
         payload_type: String,
         signatures: Vec<Signature>,
     }
-    let it: Envelope = serde_json::from_slice(envelope).context("it is no DSSE envelope")?;
+    let it: Envelope = serde_json::from_slice(envelope).context("not a DSSE envelope")?;
     let decode =
         |text: &str| BASE64_STANDARD.decode(text).or_else(|_| BASE64_URL_SAFE.decode(text)).ok();
-    let payload = decode(&it.payload).context("its payload is not base64")?;
+    let payload = decode(&it.payload).context("the envelope's payload is not valid base64")?;
     let (signed, signatures) =
         (pae(&it.payload_type, &payload), it.signatures.iter().take(SIGNATURES_MAX));
     let signatures = Vec::from_iter(signatures.filter_map(|it| decode(&it.sig)));
@@ -105,8 +105,12 @@ pub fn open(envelope: &[u8], kind: &str, keys: &[Vec<u8>]) -> anyhow::Result<(Ve
         })
     };
     match keys.iter().position(has_signed) {
-        None => bail!("no signature of it is good: it was changed, or another key signed it"),
-        Some(_) if it.payload_type != kind => bail!("it holds `{}`, not `{kind}`", it.payload_type),
+        None => {
+            bail!("no valid signature: the envelope was modified or signed with a different key")
+        }
+        Some(_) if it.payload_type != kind => {
+            bail!("unexpected payload type `{}`: expected `{kind}`", it.payload_type)
+        }
         Some(key) => Ok((payload, key)),
     }
 }
@@ -136,7 +140,7 @@ impl Promoter {
             Ok(()) | Err(_) => (),
         }
         self.current_key(&self.replica.view())
-            .ok_or_else(|| Status::unavailable("the farm has no key that signs yet"))
+            .ok_or_else(|| Status::unavailable("the farm has no signing key for releases yet"))
     }
 
     /// ABORTED where another one came first.
@@ -161,7 +165,7 @@ impl Promoter {
             .await
         {
             Err(ProposeError::Rejected(Rejection::NoNews)) => {
-                Err(Status::aborted("another key was made meanwhile: say it again"))
+                Err(Status::aborted("another key was created at the same time; try again"))
             }
             other => other.map(drop).map_err(Status::from),
         }
@@ -179,7 +183,7 @@ impl Promoter {
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(format!("nothing can be signed: {error}"))
+    Status::internal(format!("cannot sign: {error}"))
 }
 
 #[cfg(test)]

@@ -151,8 +151,7 @@ impl View<'_> {
         let mut requests = Vec::from_iter(own.map(|it| self.deploy(it.1)));
         requests.extend(row.open_change(now).map(|(ballot, policy)| v1::DeployRequest {
             kind: "change".to_owned(),
-            rules:
-                policy.as_ref().map_or("the environment is removed".to_owned(), Policy::to_string),
+            rules: policy.as_ref().map_or("remove the environment".to_owned(), Policy::to_string),
             ..self.ballot(ballot)
         }));
         requests.extend(row.emergencies.iter().map(|(number, it)| {
@@ -172,7 +171,9 @@ impl View<'_> {
         }));
         let persons = state.persons().filter(|it| row.policy.approvers.contains(it.0));
         let aliases = persons.flat_map(|(person, it)| {
-            it.aliases.iter().map(move |(alias, from)| (format!("`{alias}` of {person}"), from))
+            it.aliases
+                .iter()
+                .map(move |(alias, from)| (format!("alias `{alias}` of {person}"), from))
         });
         let new = row
             .counts_from
@@ -200,7 +201,9 @@ impl View<'_> {
             requests,
             targets: state.targets(project.id, name).map(|it| self.target(it)).collect(),
             notes: new
-                .map(|(who, from)| format!("{who} is new, and counts from {} UTC", from.date()))
+                .map(|(who, from)| {
+                    format!("{who} was added recently and can approve from {} UTC", from.date())
+                })
                 .collect(),
         }
     }

@@ -32,7 +32,9 @@ impl Window {
     pub(crate) fn read(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "`{text}` is no window: want `Fri 16:00 - Mon 07:00`, `22:00 - 06:00` or `2026-12-23 00:00 - 2027-01-04 08:00`, and after it a zone like `Europe/Paris`"
+                "invalid deployment freeze `{text}`: expected `Fri 16:00 - Mon 07:00`, `22:00 - \
+                 06:00` or `2026-12-23 00:00 - 2027-01-04 08:00`, optionally followed by a time \
+                 zone such as `Europe/Paris`"
             )
         };
         let (from, rest) = text.split_once(" - ").ok_or_else(wrong)?;

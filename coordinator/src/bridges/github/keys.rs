@@ -77,7 +77,7 @@ impl Key {
             let is_token = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
             anyhow::ensure!(
                 is_token,
-                "the key is no token; an App's private key goes with `--app ID`"
+                "the key is not a valid token; to use a GitHub App's private key, pass `--app ID`"
             );
             return Ok(Self::Token(key));
         }
@@ -85,9 +85,15 @@ impl Key {
             // As GitHub hands it out.
             Ok(PrivateKeyDer::Pkcs1(key)) => KeyPair::from_der(key.secret_pkcs1_der()),
             Ok(PrivateKeyDer::Pkcs8(key)) => KeyPair::from_pkcs8(key.secret_pkcs8_der()),
-            Ok(_) | Err(_) => bail!("the key is no App's: want the `.pem` file that GitHub made"),
+            Ok(_) | Err(_) => bail!(
+                "the key is not a GitHub App private key: expected the `.pem` file that GitHub \
+                 generated"
+            ),
         };
-        Ok(Self::App { id: app.to_owned(), pair: pair.context("the App's key is not RSA")? })
+        Ok(Self::App {
+            id: app.to_owned(),
+            pair: pair.context("the App's private key is not an RSA key")?,
+        })
     }
 }
 
@@ -168,7 +174,8 @@ impl Keys {
         let now = since_epoch().as_secs();
         let claims = json!({"iss": id, "iat": now.saturating_sub(60), "exp": now + 8 * 60});
         let signed = sign_claims(pair, "", &claims);
-        let signed = signed.map_err(|_| ForgeError::Unreadable("the App's key".to_owned()))?;
+        let signed =
+            signed.map_err(|_| ForgeError::Unreadable("the App's private key".to_owned()))?;
         let path = format!("{}/installation", self.scope);
         let Installation { id } = self.rest_as(&signed, Method::GET, &path).await?;
         let path = format!("app/installations/{id}/access_tokens");
@@ -202,7 +209,8 @@ fn places(url: &Url) -> anyhow::Result<(String, String)> {
         [owner] | ["orgs", owner] => format!("orgs/{owner}"),
         [owner, name] => format!("repos/{owner}/{name}"),
         _ => bail!(
-            "`{url}` names no organisation, repository or enterprise: want https://github.com/acme"
+            "`{url}` does not point to an organization, repository or enterprise: expected a \
+             URL like https://github.com/acme"
         ),
     };
     Ok((api, scope))

@@ -73,7 +73,7 @@ pub(super) struct Statistics {
 
 impl GitHub {
     pub(super) fn new(bridge: &NewBridge, key: String) -> anyhow::Result<Self> {
-        let url: Url = bridge.url.parse().context("its address is none")?;
+        let url: Url = bridge.url.parse().context("the bridge's URL is invalid")?;
         Ok(Self {
             keys: Keys::new(&url, &bridge.app, key)?,
             url,
@@ -101,7 +101,11 @@ impl GitHub {
             statistics: Option<Statistics>,
         }
         let Set { statistics } = self.of_set(label, Method::GET, "", None).await?;
-        let lacks = || ForgeError::Unreadable("a scale set without statistics".to_owned());
+        let lacks = || {
+            ForgeError::Unreadable(
+                "GitHub's scale set response, which has no statistics,".to_owned(),
+            )
+        };
         // GitHub's own listener goes by its session's alone, so nobody promises these.
         let it = statistics.or_else(|| self.heard.lock().get(label).copied()).ok_or_else(lacks)?;
         Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
@@ -221,9 +225,9 @@ impl GitHub {
                 let found =
                     self.find("_apis/runtime/runnergroups/", &[("groupName", name)], name).await?;
                 found.ok_or_else(|| ForgeError::Refused {
-                    call: format!("the question for the runner group `{name}`"),
+                    call: format!("the lookup of runner group `{name}`"),
                     status: 404,
-                    said: "there is none: make it in GitHub's settings".to_owned(),
+                    said: "runner group not found: create it in GitHub's settings".to_owned(),
                     rest: None,
                 })
             }
@@ -278,5 +282,5 @@ pub(super) fn to_service(
 }
 
 pub(super) fn address(text: &str) -> Result<Url, ForgeError> {
-    text.parse().map_err(|_| ForgeError::Unreadable("an address that GitHub gave".to_owned()))
+    text.parse().map_err(|_| ForgeError::Unreadable("a URL returned by GitHub".to_owned()))
 }
