@@ -29,5 +29,5 @@ pub(crate) fn internal(error: impl Display) -> Status {
 
 /// To whoever waits for something while the coordinator stops.
 pub(crate) fn stops() -> Status {
-    Status::unavailable("the coordinator stops")
+    Status::unavailable("the coordinator is shutting down")
 }

@@ -49,7 +49,7 @@ pub(crate) async fn run(
                 // One that came meanwhile hears of it when it connects again.
                 Ok(_) => sessions.registered(agent, incarnation.next()),
                 // The next look sees what came of it.
-                Err(error) => tracing::debug!(%agent, %error, "an absent agent was not retired"),
+                Err(error) => tracing::debug!(%agent, %error, "cannot retire a disconnected agent"),
             }
         }
     }

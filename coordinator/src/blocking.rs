@@ -18,7 +18,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     let done = steading_base::blocking(work).await;
-    done.map_err(|error| Status::internal(format!("work did not finish: {error}")))
+    done.map_err(|error| Status::internal(format!("internal task did not finish: {error}")))
 }
 
 /// Computes on a thread that gives way to all others, so that who asks for much holds up nobody

@@ -91,10 +91,15 @@ impl v1::cache_server::Cache for Collector {
         let v1::ForgetRequest { project, entries: meant, delete } = request.into_inner();
         let state = self.replica.view();
         let found = project.parse().ok().and_then(|name| state.project(&name));
-        let unknown = || Status::not_found("there is no such project: see `stead project list`");
+        let unknown =
+            || Status::not_found("project not found: run `stead project list` to see all projects");
         let space = Space::from(found.ok_or_else(unknown)?.id);
         let entries = match meant.clone() {
-            None => return Err(Status::invalid_argument("it is not said which entries are meant")),
+            None => {
+                return Err(Status::invalid_argument(
+                    "the request does not specify which entries to remove",
+                ));
+            }
             Some(Entries::KeyPrefix(prefix)) => self.caches.forget(space, &prefix, delete).await?,
             Some(Entries::Tool(tool)) => {
                 let is_meant =
@@ -103,7 +108,7 @@ impl v1::cache_server::Cache for Collector {
             }
         };
         if delete {
-            tracing::warn!(%by, project, ?meant, entries, "entries of the cache are removed");
+            tracing::warn!(%by, project, ?meant, entries, "cache entries removed");
         }
         Ok(Response::new(v1::ForgetResponse { entries }))
     }
@@ -120,7 +125,8 @@ impl Collector {
                 match heeds {
                     true => origin.begin_packing(),
                     false => tracing::warn!(
-                        "the bucket ignores `If-None-Match`: each small blob takes a request"
+                        "the bucket ignores `If-None-Match`, so small blobs cannot be packed \
+                         and each needs its own request"
                     ),
                 }
             }
@@ -129,7 +135,10 @@ impl Collector {
                 && self.leadership.term().is_ok()
                 && let Err(status) = Box::pin(self.pass(Purpose::Collect, true)).await
             {
-                tracing::warn!(why = status.message(), "the object store is not collected");
+                tracing::warn!(
+                    why = status.message(),
+                    "garbage collection of the object store failed"
+                );
             }
         }
     }
@@ -141,7 +150,12 @@ impl Collector {
         if_due: bool,
     ) -> Result<(BTreeMap<Space, Tally>, Duration), Status> {
         let term = self.leadership.term()?;
-        let busy = |_| Status::aborted("another pass over the cache is under way: ask again later");
+        let busy = |_| {
+            Status::aborted(
+                "another garbage collection or verification of the cache is in progress; try \
+                 again later",
+            )
+        };
         let _alone =
             (purpose != Purpose::Count).then(|| self.busy.try_lock()).transpose().map_err(busy)?;
         let Some(origin) = self.documents.front().origin() else {
@@ -171,7 +185,7 @@ impl Collector {
                 if missing > 0 {
                     tracing::error!(
                         missing,
-                        "the object store has lost blobs: see `stead cache verify`"
+                        "blobs are missing from the object store: run `stead cache verify`"
                     );
                 }
             }
@@ -202,12 +216,14 @@ impl Collector {
     fn check_ready(&self) -> Result<(), Status> {
         if self.replica.view().feature_level() < LEVEL_FOURTH {
             return Err(Status::failed_precondition(
-                "not all coordinators know the collector: upgrade them, then `stead cluster commit-upgrade`",
+                "the farm does not support garbage collection yet: upgrade all coordinators, \
+                 then run `stead cluster commit-upgrade`",
             ));
         }
         if self.replica.view().is_held() {
             return Err(Status::failed_precondition(
-                "this farm was restored, and deletes nothing that a later backup may name until `stead cluster resume`",
+                "garbage collection is paused after a restore, because a later backup may still \
+                 reference the blobs: run `stead cluster resume` first",
             ));
         }
         Ok(())
@@ -219,8 +235,9 @@ impl Collector {
         for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
             if (name == own) == takeover::successor(origin, &name).await?.is_some() {
                 return Err(Status::failed_precondition(format!(
-                    "the object store is also that of farm `{name}`, or this one was taken over. If that farm is \
-                     gone for good, say so: write `{own}` into the object `taken-over/{name}` there"
+                    "the object store is shared with farm `{name}`, or a restored farm has \
+                     replaced this farm. If farm `{name}` is permanently gone, write `{own}` to \
+                     the object `taken-over/{name}` in the object store"
                 )));
             }
         }
@@ -290,7 +307,8 @@ impl Collector {
     ) -> Result<BTreeMap<Space, Tally>, Status> {
         if purpose == Purpose::Collect {
             return Err(Status::failed_precondition(
-                "this farm has no object store: its coordinator evicts by itself, beyond `store_bytes_max`",
+                "this farm has no object store to collect: the coordinator evicts blobs \
+                 automatically when it exceeds `store_bytes_max`",
             ));
         }
         let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };

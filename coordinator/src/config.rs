@@ -26,91 +26,113 @@ const STORE_BYTES_MIN: u64 = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Everything that outlives the process. One coordinator at a time.
+    /// Directory for all of the coordinator's persistent data. Only one coordinator can use it at a
+    /// time.
     pub data_dir: PathBuf,
-    /// Size of one segment of the write-ahead log, bytes. Preallocated, so that an
-    /// append needs no change of the file's metadata.
+    /// Size of each write-ahead log segment, in bytes (128 KiB to 1 GiB). Segments are
+    /// preallocated, so that appends do not change file metadata.
     pub segment_bytes: u64,
-    /// The blobs' bound, bytes; where less fits until the disk is low, three quarters of that. Least recently used go first.
+    /// Maximum size of the local blob store, in bytes (at least 64 MiB). The least recently used
+    /// blobs are evicted first. If this exceeds the disk's size minus `disk_low_bytes`, the limit
+    /// is three quarters of that space instead.
     pub store_bytes_max: u64,
-    /// Memory for blobs on their way in or out over TLS, bytes. What does not fit waits for its turn.
+    /// Memory for blobs being uploaded or downloaded over TLS, in bytes (at least 64 MiB).
+    /// Transfers that do not fit wait until memory is free.
     pub transfer_bytes_max: u64,
-    /// Clients put source trees straight into this process' store, so that a
-    /// submission's tree need not be walked to know that it is complete.
+    /// Set if clients write source trees directly into this coordinator's store. The coordinator
+    /// then skips checking that each submitted tree is complete.
     pub sources_are_local: bool,
-    /// Ended runs that are still known, no more than by default; the oldest go first.
+    /// Number of finished runs to retain. The oldest runs are deleted first. The default is also
+    /// the maximum.
     pub finished_runs_kept: usize,
-    /// A CA of the operator's, instead of one that is made on the first start.
+    /// Your own certificate authority (CA). If unset, the coordinator creates a CA on its first
+    /// start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<GivenCa>,
-    /// With less than this free on its disk, bytes, a coordinator leads no more and takes no
-    /// submissions, and with an eighth of it it stops. Zero: it never looks. None: a tenth
-    /// and a fiftieth of the disk, but no more than 4 GiB and 512 MiB.
+    /// Free disk space, in bytes, below which the coordinator gives up leadership and rejects new
+    /// runs. Below one eighth of this value, the coordinator stops. 0 disables the check. If unset,
+    /// the two thresholds are 10% of the disk (at most 4 GiB) and 2% of the disk (at most 512 MiB).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_bytes: Option<u64>,
-    /// Kept free, bytes, so that a coordinator whose disk ran full can start and compact its
-    /// log. Zero: nothing is.
+    /// Size of the ballast file, in bytes (at most 16 GiB). A coordinator whose disk is full
+    /// deletes this file so that it can start and compact its log. 0 disables the file.
     pub ballast_bytes: u64,
-    /// How long a job stays in the queue that no agent which is known could ever run,
-    /// milliseconds; then it fails with class `config`. That it waits so is told at once.
+    /// How long a job stays queued when no registered agent could ever run it, in milliseconds.
+    /// After that, the job fails with class `config`. The reason for the wait is reported
+    /// immediately.
     pub unplaceable_ms: u64,
-    /// How long an agent may be away before it is taken to be gone for good, milliseconds.
+    /// How long an agent can stay disconnected before the farm treats it as permanently gone, in
+    /// milliseconds.
     pub agent_away_ms: u64,
-    /// Where blobs and results of actions are durable. None: in this coordinator's own
-    /// store, which several coordinators cannot share.
+    /// Directory or bucket that durably stores blobs and cached action results. Required for more
+    /// than one coordinator. If unset, the coordinator keeps this data in `data_dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object_store: Option<ObjectStore>,
-    /// For how long a result of an action stays there after its last use, milliseconds: two days at least.
+    /// How long a cached action result stays in the object store after its last use, in
+    /// milliseconds (at least two days).
     pub results_kept_ms: u64,
-    /// The leader does not collect there once a day, but only for `stead cache gc --delete`.
+    /// Disables the leader's daily garbage collection of the object store. Garbage is then
+    /// collected only when you run `stead cache gc --delete`.
     pub collect_by_hand: bool,
-    /// Where the leader writes backups. None: it takes none by itself.
+    /// Directory or bucket to which the leader writes periodic backups. If unset, no automatic
+    /// backups are taken.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_store: Option<ObjectStore>,
-    /// One backup is taken in each period of so many milliseconds: a second to a day.
+    /// Interval between automatic backups, in milliseconds (one second to one day).
     pub backup_period_ms: u64,
-    /// An RSA public key, PEM, which seals the key for secrets into each of these backups.
+    /// Path to an RSA public key in PEM format. Each automatic backup then includes the farm's
+    /// secrets encryption key, encrypted with this public key. Requires `backup_store`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key_file: Option<PathBuf>,
-    /// For how long an upgrade can be taken back once the last coordinator has it, milliseconds.
+    /// How long an upgrade can still be rolled back after the last coordinator is upgraded, in
+    /// milliseconds. After that, the upgrade is committed automatically.
     pub upgrade_grace_ms: u64,
-    /// By pool, what one slot costs in an hour, in any one currency.
+    /// Price of one slot for one hour, by pool name. Use the same currency for all pools.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slot_hour_prices: BTreeMap<String, serde_json::Number>,
-    /// By project, what its jobs may cost in a month before its submissions are refused.
+    /// Monthly spending cap, by project name. Once a project's jobs have cost this much in a month,
+    /// its new runs are rejected. Requires `slot_hour_prices`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub monthly_caps: BTreeMap<String, serde_json::Number>,
-    /// Where other coordinators reach this one. None: as it was told before, or nowhere,
-    /// and then it stays alone.
+    /// Address at which other coordinators reach this coordinator. If unset, the previously
+    /// advertised address is used. A coordinator that has never had an address cannot be part of a
+    /// larger cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Coordinators of the group that an empty directory joins. One that has joined
-    /// keeps to its group.
+    /// Addresses of coordinators in the cluster to join. Used only when the data directory is
+    /// empty: a coordinator that has joined stays in its cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
-    /// The token that gets it a certificate first, where the others want one.
-    /// Never printed.
+    /// Join token that the coordinator exchanges for a certificate, if the cluster requires
+    /// certificates. Never printed.
     #[serde(skip_serializing)]
     pub join_token: Option<String>,
-    /// An empty directory finds the others through the object store, or founds the farm if none is
-    /// there: all coordinators are started alike.
+    /// Find the other coordinators through the object store when the data directory is empty, or
+    /// create the farm if there is none. This lets all coordinators start with the same settings.
+    /// Requires `object_store`.
     pub discover: bool,
-    /// An empty directory may found a farm though the object store has things of another one.
+    /// Allow a coordinator with an empty data directory to create a new farm although the object
+    /// store already contains another farm's data.
     pub another_farm: bool,
-    /// Where the leader makes the pods of agents. None: somebody else starts them.
+    /// Kubernetes settings for pools, whose agent pods the leader creates and deletes. If unset,
+    /// you start agents yourself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pools: Option<PoolsSetting>,
-    /// Where the keys are published that sign the identity tokens of jobs. None: they get none.
+    /// Issuer URL for the identity tokens (OIDC) of jobs. The public signing keys must be published
+    /// at this URL. If unset, jobs get no identity tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// Where browsers and forges reach the farm: `https://HOST[:PORT]`. None: there is no page, and no hook is made.
+    /// URL at which browsers and forges reach the farm, as `https://HOST[:PORT]`. If unset, there
+    /// is no web UI and no webhooks are created on forges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_url: Option<String>,
-    /// The hosts that whoever manages a project may send webhooks to: `HOST[:PORT]` by HTTPS, or `http://HOST[:PORT]`. Admins may name any.
+    /// Hosts that project managers can use for notification webhooks: `HOST[:PORT]` for HTTPS, or
+    /// `http://HOST[:PORT]`. Admins can use any host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notify_hosts: Vec<String>,
-    /// For how long a status may still reach its forge of which no answer was heard, milliseconds. After that
-    /// the last one is told again.
+    /// How long a commit status request that got no response may still reach the forge, in
+    /// milliseconds (at most one hour). After that, the final status is sent again in case the
+    /// delayed request overwrote it.
     pub status_in_doubt_ms: u64,
     /// It is a person's own machine, with one run at a time.
     #[serde(skip)]
@@ -127,9 +149,10 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GivenCa {
-    /// Its certificate, then those of the CAs above it, if others are to follow a chain.
+    /// Path to the CA certificate in PEM format. For an intermediate CA, append the certificates of
+    /// its parent CAs.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// Path to the CA's private key in PEM format.
     pub key: PathBuf,
 }
 
@@ -137,12 +160,15 @@ pub struct GivenCa {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolsSetting {
-    /// Of the PodTemplates, their pods, and the Secret of their token.
+    /// Kubernetes namespace that contains the PodTemplates, their pods, and the Secret with the
+    /// agents' join token.
     pub namespace: String,
-    /// `https://HOST:PORT` of the API server. None: that of the cluster that this process is in.
+    /// URL of the Kubernetes API server, as `https://HOST:PORT`. If unset, the coordinator uses the
+    /// Kubernetes cluster in which it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
-    /// A folder with `token` and `ca.crt`. None: those of this pod's service account.
+    /// Directory that contains the `token` and `ca.crt` files for the API server. If unset, the
+    /// coordinator uses its pod's service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<PathBuf>,
 }
@@ -157,7 +183,7 @@ impl PoolsSetting {
         let namespace = &self.namespace;
         ensure!(
             is_label(namespace),
-            "the pools' namespace is `{namespace}`, want a namespace's name"
+            "invalid namespace `{namespace}` for pools: expected a Kubernetes namespace name"
         );
         let of_pod = || {
             let host = std::env::var("KUBERNETES_SERVICE_HOST").ok()?;
@@ -165,7 +191,8 @@ impl PoolsSetting {
             Some(format!("https://{host}:{}", std::env::var("KUBERNETES_SERVICE_PORT").ok()?))
         };
         let server = self.server.clone().or_else(of_pod).context(
-            "pools want Kubernetes, and this is no pod: say --kubernetes and --kubernetes-account",
+            "pools require Kubernetes, but the coordinator is not running in a pod: pass \
+             --kubernetes and --kubernetes-account",
         )?;
         Ok(tls::authority(&server)?)
     }
@@ -175,14 +202,14 @@ impl PoolsSetting {
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ObjectStore {
-    /// A directory that every coordinator sees.
+    /// Path to a directory that every coordinator can access. Set either `directory` or `bucket`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<PathBuf>,
-    /// `gs://NAME` or `s3://NAME`. Who we are there comes from the environment, as the
-    /// cloud's own tools have it.
+    /// Bucket URL, as `gs://NAME` or `s3://NAME`. Credentials come from the environment, as they do
+    /// for the cloud provider's own tools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<String>,
-    /// Before every object of the bucket.
+    /// Prefix for the name of every object in the bucket. Valid only with `bucket`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
 }
@@ -203,12 +230,17 @@ impl ObjectStore {
     fn validate(&self, name: &str) -> anyhow::Result<()> {
         match (&self.directory, &self.bucket) {
             (Some(dir), None) if dir.as_os_str().is_empty() || !self.prefix.is_empty() => {
-                bail!("`{name}` wants a directory's path, and no prefix beside it")
+                bail!(
+                    "invalid `{name}`: `directory` must not be empty and cannot be combined \
+                     with `prefix`"
+                )
             }
             (Some(_), None) => Ok(()),
             (None, Some(url)) if url.starts_with("gs://") || url.starts_with("s3://") => Ok(()),
-            (None, Some(url)) => bail!("`{name}.bucket` is `{url}`, want gs://… or s3://…"),
-            _ => bail!("`{name}` wants either `directory` or `bucket`"),
+            (None, Some(url)) => {
+                bail!("invalid `{name}.bucket`: expected gs://… or s3://…, found `{url}`")
+            }
+            _ => bail!("`{name}` requires exactly one of `directory` and `bucket`"),
         }
     }
 
@@ -281,13 +313,14 @@ impl Config {
     /// The file cannot be read, is no JSON object of this shape, or has a value
     /// outside its bounds; each says which and what is wanted.
     pub fn load(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
-        let text = std::fs::read(path).with_context(|| format!("read `{}`", path.display()))?;
+        let text = std::fs::read(path)
+            .with_context(|| format!("cannot read config file `{}`", path.display()))?;
         let mut json = serde_json::Deserializer::from_slice(&text);
-        let parse = || format!("parse `{}`", path.display());
+        let parse = || format!("cannot parse config file `{}`", path.display());
         let mut config: Self = serde_path_to_error::deserialize(&mut json).with_context(parse)?;
         json.end().with_context(parse)?;
         config.data_dir = data_dir.unwrap_or(config.data_dir);
-        config.validate().with_context(|| format!("check `{}`", path.display()))?;
+        config.validate().with_context(|| format!("invalid config file `{}`", path.display()))?;
         Ok(config)
     }
 
@@ -298,7 +331,7 @@ impl Config {
     /// The first value outside its bounds.
     pub fn validate(&self) -> anyhow::Result<()> {
         if self.data_dir.as_os_str().is_empty() {
-            bail!("`data_dir` is missing or empty, want a directory");
+            bail!("`data_dir` is missing or empty: expected a directory");
         }
         within("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
         within("store_bytes_max", self.store_bytes_max, STORE_BYTES_MIN, u64::MAX)?;
@@ -311,20 +344,29 @@ impl Config {
         if let Some(object_store) = &self.object_store {
             object_store.validate("object_store")?;
         } else if self.discover {
-            bail!("`discover` wants `object_store`: coordinators find each other there");
+            bail!("`discover` requires `object_store`, which coordinators use to find each other");
         }
         if let Some(backup_store) = &self.backup_store {
             backup_store.validate("backup_store")?;
             if self.backup_store == self.object_store {
-                bail!("`backup_store` is `object_store`: name a place that is not lost with it");
+                bail!(
+                    "`backup_store` must differ from `object_store`, so that the backups \
+                     survive the loss of the object store"
+                );
             }
         } else if self.recovery_key_file.is_some() {
-            bail!("`recovery_key_file` wants `backup_store`: it seals what is written there");
+            bail!(
+                "`recovery_key_file` requires `backup_store`: the key is used only for backups \
+                 written there"
+            );
         }
         if let Some(issuer) = &self.issuer {
             check_issuer(issuer)?;
             if issuer.ends_with('/') {
-                bail!("`issuer` ends in `/`: leave that out, here and for the clouds");
+                bail!(
+                    "`issuer` must not end in `/`: remove the slash here and in your cloud \
+                     provider's configuration"
+                );
             }
         }
         let is_origin = |url: &String| {
@@ -334,16 +376,17 @@ impl Config {
         };
         if let Some(url) = self.http_url.as_ref().filter(|url| !is_origin(url)) {
             bail!(
-                "`http_url` is `{url}`, want https://HOST or https://HOST:PORT, in lower case and without a path"
+                "invalid `http_url`: expected https://HOST or https://HOST:PORT in lower case \
+                 and without a path, found `{url}`"
             );
         }
         within("status_in_doubt_ms", self.status_in_doubt_ms, 0, 3_600_000)?;
         let mut amounts = self.slot_hour_prices.iter().chain(&self.monthly_caps);
         if let Some((name, amount)) = amounts.find(|(_, amount)| amount.as_f64() < Some(0.0)) {
-            bail!("the price or cap of `{name}` is {amount}, want 0 or more");
+            bail!("invalid price or cap for `{name}`: expected 0 or more, found {amount}");
         }
         if self.slot_hour_prices.is_empty() && !self.monthly_caps.is_empty() {
-            bail!("`monthly_caps` wants `slot_hour_prices`: without them nothing costs anything");
+            bail!("`monthly_caps` requires `slot_hour_prices`: without prices, jobs have no cost");
         }
         within("backup_period_ms", self.backup_period_ms, 1_000, 24 * 3_600_000)?;
         for endpoint in self.advertise.iter().chain(&self.join) {
@@ -371,7 +414,7 @@ pub(crate) fn check_issuer(url: &str) -> anyhow::Result<()> {
     let is_safe = uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_here;
     ensure!(
         is_safe && !url.contains(['?', '#', '@']),
-        "`{url}` is no issuer: want https://HOST[/PATH]"
+        "invalid issuer URL `{url}`: expected https://HOST[/PATH]"
     );
     Ok(())
 }
@@ -385,7 +428,7 @@ pub(crate) fn is_label(text: &str) -> bool {
 fn within(name: &str, value: u64, min: u64, max: u64) -> anyhow::Result<()> {
     if value < min || value > max {
         let up = if max == u64::MAX { "or more".to_owned() } else { format!("to {max}") };
-        bail!("`{name}` is {value}, want {min} {up}");
+        bail!("invalid `{name}`: expected {min} {up}, found {value}");
     }
     Ok(())
 }
@@ -397,32 +440,41 @@ mod tests {
     #[test]
     fn a_configuration_says_what_is_wrong_with_it() {
         check(r#"{"data_dir": "/d"}"#, "ok");
-        check(r#"{"data_dir": ""}"#, "`data_dir` is missing or empty, want a directory");
+        check(r#"{"data_dir": ""}"#, "`data_dir` is missing or empty: expected a directory");
         check(
             r#"{"data_dir": "/d", "segment_bytes": 1}"#,
-            "`segment_bytes` is 1, want 131072 to 1073741824",
+            "invalid `segment_bytes`: expected 131072 to 1073741824, found 1",
         );
         check(
             r#"{"data_dir": "/d", "store_bytes_max": 0}"#,
-            "`store_bytes_max` is 0, want 67108864 or more",
+            "invalid `store_bytes_max`: expected 67108864 or more, found 0",
         );
         let object_store =
             |value: &str| format!(r#"{{"data_dir": "/d", "object_store": {value}}}"#);
         check(&object_store(r#"{"directory": "/o"}"#), "ok");
         check(&object_store(r#"{"bucket": "s3://b", "prefix": "farm"}"#), "ok");
-        check(&object_store("{}"), "wants either `directory` or `bucket`");
-        check(&object_store(r#"{"bucket": "b"}"#), "is `b`, want gs://… or s3://…");
-        check(&object_store(r#"{"directory": "/o", "prefix": "p"}"#), "no prefix beside it");
+        check(&object_store("{}"), "requires exactly one of `directory` and `bucket`");
+        check(&object_store(r#"{"bucket": "b"}"#), "expected gs://… or s3://…, found `b`");
+        check(
+            &object_store(r#"{"directory": "/o", "prefix": "p"}"#),
+            "cannot be combined with `prefix`",
+        );
         check(r#"{"data_dir": "/d", "join": ["unix:/a"], "advertise": "unix:/b"}"#, "ok");
-        check(r#"{"data_dir": "/d", "slot_hour_prices": {"p": -0.5}}"#, "`p` is -0.5, want 0 or");
-        check(r#"{"data_dir": "/d", "monthly_caps": {"p": 5}}"#, "wants `slot_hour_prices`");
+        check(
+            r#"{"data_dir": "/d", "slot_hour_prices": {"p": -0.5}}"#,
+            "`p`: expected 0 or more, found -0.5",
+        );
+        check(r#"{"data_dir": "/d", "monthly_caps": {"p": 5}}"#, "requires `slot_hour_prices`");
         let twice = r#"{"directory": "/o"}, "backup_store": {"directory": "/o"}"#;
-        check(&object_store(twice), "`backup_store` is `object_store`");
-        check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` wants either");
-        check(r#"{"data_dir": "/d", "recovery_key_file": "k"}"#, "wants `backup_store`");
-        check(r#"{"data_dir": "/d", "transfer_bytes_max": 9}"#, "is 9, want 67108864 or more");
-        check(r#"{"data_dir": "/d", "backup_period_ms": 0}"#, "is 0, want 1000 to");
-        check(r#"{"data_dir": "/d", "advertise": "b"}"#, "`b` is no endpoint");
+        check(&object_store(twice), "`backup_store` must differ from `object_store`");
+        check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` requires exactly one");
+        check(r#"{"data_dir": "/d", "recovery_key_file": "k"}"#, "requires `backup_store`");
+        check(
+            r#"{"data_dir": "/d", "transfer_bytes_max": 9}"#,
+            "expected 67108864 or more, found 9",
+        );
+        check(r#"{"data_dir": "/d", "backup_period_ms": 0}"#, "expected 1000 to 86400000, found 0");
+        check(r#"{"data_dir": "/d", "advertise": "b"}"#, "invalid endpoint `b`");
         check(&object_store(r#"{"bucket": 1}"#), "object_store.bucket: invalid type: integer `1`");
         check(r#"{"data_dir": "/d"} {}"#, "trailing characters");
         check(r#"{"data_dir": "/d", "segments": 1}"#, "unknown field `segments`");

@@ -46,7 +46,9 @@ impl Costs for CostsService {
             "" => month_of(Timestamp::from_ms(now_ms())),
             text => NaiveDate::parse_from_str(&format!("{text}-01"), "%Y-%m-%d")
                 .map(|first| first.format("%Y-%m").to_string())
-                .map_err(|_| Status::invalid_argument("that is no month: write it as 2026-11"))?,
+                .map_err(|_| {
+                    Status::invalid_argument("invalid month: expected YYYY-MM, such as 2026-11")
+                })?,
         };
         self.record().await;
         let state = self.replica.view_after_barrier().await?;
@@ -106,7 +108,7 @@ impl CostsService {
             && let Err(error) =
                 self.replica.propose(Proposal::RecordSlots { slot_ms_by_pool }).await
         {
-            tracing::debug!(%error, "some idle time is not counted");
+            tracing::debug!(%error, "cannot record idle slot time");
         }
     }
 }

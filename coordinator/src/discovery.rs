@@ -56,14 +56,15 @@ pub(crate) struct WayIn {
 ///
 /// The object store does not answer, or the farm never came.
 pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Option<WayIn>> {
-    let name = storage_id(data_dir).context("name the data directory")?;
+    let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     if origin.list_objects(&["clusters"]).await?.is_empty() {
         let create = || origin.create_object(&FOUNDER, name.clone().into());
         if create().await? && create().await? {
             origin.remove_object(&FOUNDER).await?;
             bail!(
-                "`{}` writes over an object where it is told not to (`If-None-Match`), so that each coordinator \
-                 might found a farm of its own. Start the first one without --discover, and then all with it",
+                "`{}` ignores `If-None-Match`, so several coordinators could each create a \
+                 separate farm: start the first coordinator without --discover, then start all \
+                 of them with it",
                 origin.place()
             );
         }
@@ -75,14 +76,16 @@ pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Opt
     while Instant::now() < until {
         if let Some(way_in) = origin.object(&WAY_IN).await? {
             return Ok(Some(
-                serde_json::from_slice(&way_in).context("read the way into the farm")?,
+                serde_json::from_slice(&way_in)
+                    .context("cannot parse the farm's discovery record in the object store")?,
             ));
         }
         tokio::time::sleep(LOOK).await;
     }
     bail!(
-        "`{}` belongs to a farm, and does not say how it is joined. Start one of its coordinators, with --discover; \
-         if that farm is gone for good, name another object store, or another prefix in this one",
+        "`{}` belongs to an existing farm but has no discovery record: start one of that farm's \
+         coordinators with --discover. If that farm is permanently gone, use a different object \
+         store or prefix",
         origin.place(),
     )
 }
@@ -106,7 +109,7 @@ pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
 ///
 /// The object store does not answer.
 pub(crate) async fn claim(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
-    let name = storage_id(data_dir).context("name the data directory")?;
+    let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     // Whether it is another's, is found out where the farm's origin is looked at. It is read first: a
     // store that is full keeps no member from starting.
     if origin.object(&FOUNDER).await?.is_none() {
@@ -142,7 +145,10 @@ pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> 
             && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
         {
             let error = format!("{error:#}");
-            tracing::warn!(error, "others may not find their way into the farm");
+            tracing::warn!(
+                error,
+                "cannot update the discovery record: new coordinators may be unable to join"
+            );
         }
     }
 }
@@ -165,7 +171,7 @@ async fn renew(
     let token = match tokens.into_iter().flatten().find(|token| is_good(&state, token)) {
         Some(token) => Some(token),
         None if is_tls => {
-            let credentials = secured.get().context("it has no certificate yet")?;
+            let credentials = secured.get().context("the coordinator has no certificate yet")?;
             let wanted = Wanted {
                 role: Role::Coordinator,
                 pool: String::new(),

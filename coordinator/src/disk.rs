@@ -123,13 +123,16 @@ impl Disk {
             let error = steading_base::check_writable(dir).err();
             // Whoever can connect could bring that about.
             let error = error.filter(|it| it.raw_os_error() != Some(nix::libc::EMFILE))?;
-            Some(format!("the coordinator cannot write into `{}`: {error}", dir.display()))
+            Some(format!("the coordinator cannot write to `{}`: {error}", dir.display()))
         });
         // Some file systems count none.
         let is_short =
             statvfs(&self.dir).is_ok_and(|it| it.files() > 0 && it.files_available() < FILES_MIN);
-        let short =
-            || is_short.then(|| format!("the disk of `{}` has too many files", self.dir.display()));
+        let short = || {
+            is_short.then(|| {
+                format!("the file system of `{}` is running out of inodes", self.dir.display())
+            })
+        };
         *self.fault.lock() = fault.or_else(short);
     }
 
@@ -146,7 +149,7 @@ impl Disk {
                 (marks.room(before, free), free)
             }
             Err(error) => {
-                tracing::warn!(%error, "the disk does not say how full it is");
+                tracing::warn!(%error, "cannot determine free disk space");
                 (Room::Enough, u64::MAX)
             }
         }
@@ -173,7 +176,7 @@ impl Disk {
         tracing::info!(
             store_bytes_max = configured,
             bytes,
-            "the disk is smaller than the store's bound, which is lowered"
+            "the disk is too small for `store_bytes_max`, using a lower limit"
         );
         bytes
     }
@@ -184,7 +187,7 @@ impl Disk {
             return Some("is mounted read-only".to_owned());
         }
         let (room, free) = Self::new(dir, self.low, 0).look(Room::Enough);
-        (room == Room::Critical).then(|| format!("has {} MiB left: make room", free >> 20))
+        (room == Room::Critical).then(|| format!("has only {} MiB left: free up space", free >> 20))
     }
 
     /// What others are told of it; nothing where nobody looks.
@@ -211,9 +214,9 @@ impl Disk {
                 Err(Status::resource_exhausted(self.fault.lock().clone().unwrap_or_default()))
             }
             (Room::Low | Room::Critical, free) => Err(Status::resource_exhausted(format!(
-                "the coordinator's disk is nearly full: {free} bytes are free; make room in `{}`, \
-                 or lower `store_bytes_max` and `finished_runs_kept` in the file that --config \
-                 names and start it again",
+                "the coordinator's disk is nearly full ({free} bytes free): free up space in \
+                 `{}`, or lower `store_bytes_max` and `finished_runs_kept` in the --config file \
+                 and restart the coordinator",
                 self.dir.display()
             ))),
         }
@@ -228,9 +231,10 @@ impl Disk {
             self.keep_ballast();
         }
         if room == Room::Critical && path.exists() {
-            tracing::error!(path = %path.display(), "the disk is full: the ballast is given up");
+            tracing::error!(path = %path.display(), "the disk is full, deleting the ballast \
+                 file to free space");
             if let Err(error) = std::fs::remove_file(&path) {
-                tracing::error!(%error, "the ballast cannot be removed");
+                tracing::error!(%error, "cannot delete the ballast file");
             }
         }
     }
@@ -251,7 +255,7 @@ impl Disk {
             file.sync_all()
         });
         if let Err(error) = made {
-            tracing::warn!(%error, "no ballast is kept");
+            tracing::warn!(%error, "cannot create the ballast file");
             // What there is of it helps nobody.
             let _ = std::fs::remove_file(&path);
         }
@@ -275,24 +279,34 @@ impl Disk {
                 }
                 (now, free, is_gone(&disk.dir, &first))
             });
-            let (now, free, is_gone) = looked.await.context("look at the disk")?;
+            let (now, free, is_gone) = looked.await.context("cannot check the disk")?;
             if is_gone {
                 let cure = match replica.membership().is_single(replica.id()) {
-                    true => "else the next start begins anew",
-                    false => "or start the coordinator with an empty one, which joins the others",
+                    true => "or the next start will create an empty farm",
+                    false => {
+                        "or start the coordinator with an empty directory so that it joins the \
+                         cluster again"
+                    }
                 };
                 let dir = self.dir.display();
                 anyhow::bail!(
-                    "the data folder `{dir}` was removed or replaced while it was in use: bring it back, {cure}"
+                    "the data directory `{dir}` was removed or replaced while in use: restore \
+                     it, {cure}"
                 );
             }
             if now != room {
                 let dir = self.dir.display();
                 match now {
-                    Room::Enough => tracing::info!(free, "there is room on the disk again"),
-                    Room::Unwritable => tracing::error!(why = *self.fault.lock(), "the disk fails"),
-                    Room::Low => tracing::error!(free, %dir, "the disk is nearly full: make room"),
-                    Room::Critical => tracing::error!(free, %dir, "the disk is full: make room"),
+                    Room::Enough => tracing::info!(free, "the disk has enough free space again"),
+                    Room::Unwritable => {
+                        tracing::error!(why = *self.fault.lock(), "the disk is not writable")
+                    }
+                    Room::Low => {
+                        tracing::error!(free, %dir, "the disk is nearly full: free up space")
+                    }
+                    Room::Critical => {
+                        tracing::error!(free, %dir, "the disk is full: free up space")
+                    }
                 }
                 room = now;
             }
@@ -301,8 +315,8 @@ impl Disk {
             replica.bar(Bar::Disk, room != Room::Enough && !alone);
             if room == Room::Critical && started.elapsed() > GRACE {
                 anyhow::bail!(
-                    "the disk of `{}` has {free} bytes left: this coordinator stops before a \
-                     write fails; make room and start it again",
+                    "the disk of `{}` has only {free} bytes left, so the coordinator is \
+                     stopping before a write fails: free up space and restart it",
                     self.dir.display()
                 );
             }
@@ -365,6 +379,6 @@ mod tests {
         assert!(!ballast.exists());
         let refused = disk(Some(u64::MAX)).check().unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        assert!(refused.message().contains("make room in"), "{refused}");
+        assert!(refused.message().contains("free up space in"), "{refused}");
     }
 }

@@ -99,7 +99,7 @@ impl Dispatcher {
                 granted || overtaken
             }
             Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge(_))) => {
-                tracing::error!(%error, "a batch of assignments was refused as a whole");
+                tracing::error!(%error, "a whole batch of job assignments was rejected");
                 false
             }
             Err(ProposeError::Busy) => {
@@ -108,7 +108,7 @@ impl Dispatcher {
             }
             // Another replica leads, or will: a new term dispatches anew.
             Err(error) => {
-                tracing::debug!(%error, "a batch of assignments was not proposed");
+                tracing::debug!(%error, "cannot propose a batch of job assignments");
                 false
             }
         }

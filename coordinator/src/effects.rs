@@ -67,7 +67,9 @@ impl Effects {
                         self.resync();
                     }
                 }
-                None => anyhow::bail!("the replica has stopped by itself; its log says why"),
+                None => anyhow::bail!(
+                    "the Raft replica stopped unexpectedly: see the coordinator's log"
+                ),
             }
         }
     }
@@ -85,7 +87,7 @@ impl Effects {
             self.dispatcher.forget();
         }
         if let Some(term) = leads {
-            tracing::info!(term, "this replica leads");
+            tracing::info!(term, "this coordinator is now the leader");
             metrics::counter!("steading_elections_won_total").increment(1);
             // Who was still connected after its last term may have had it look once more.
             self.dispatcher.forget();
@@ -94,7 +96,7 @@ impl Effects {
             self.leases.begin_term(term, state.leased().filter_map(|job| job.lease()));
             self.derive(&state);
         } else {
-            tracing::info!(term = standing.term, "this replica leads no longer");
+            tracing::info!(term = standing.term, "this coordinator is no longer the leader");
         }
         self.watch.all_changed();
         *begun = leads;
@@ -146,7 +148,7 @@ impl Effects {
                 self.sessions.tell(agent, incarnation, sessions::Notice::Offer(lease));
             }
             Effect::NotAssigned { job, agent, why } => {
-                tracing::debug!(%job, %agent, %why, "an assignment no longer held");
+                tracing::debug!(%job, %agent, %why, "skipped a stale job assignment");
             }
             Effect::Revoke { agent, incarnation, lease } => {
                 self.lease_ended(lease);

@@ -42,7 +42,7 @@ pub(crate) async fn run(
         if overdue.is_empty() {
             continue;
         }
-        tracing::warn!(leases = overdue.len(), "leases were not renewed in time");
+        tracing::warn!(leases = overdue.len(), "leases expired without renewal");
         let holders = overdue.iter().filter_map(|lease| state.holder(*lease));
         let silent: BTreeSet<AgentId> = holders.map(|(agent, _)| agent).collect();
         match replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await {
@@ -52,7 +52,7 @@ pub(crate) async fn run(
                 silent.into_iter().for_each(|agent| sessions.cut_off(agent, latest));
             }
             Err(error) => {
-                tracing::warn!(%error, "overdue leases were not ended");
+                tracing::warn!(%error, "cannot end expired leases");
                 if error == ProposeError::Unknown {
                     settle(&replica).await;
                 }

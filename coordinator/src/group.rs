@@ -63,7 +63,7 @@ pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<(
             offers = Offers::default();
         }
         if leads && let Err(error) = keep_up(&peers, &replica, &mut offers).await {
-            tracing::debug!(%error, "the group stays as it is for now");
+            tracing::debug!(%error, "cannot update the cluster membership yet");
         }
         tokio::select! {
             _ = ticks.tick() => (),
@@ -92,7 +92,10 @@ async fn keep_up(
     }
     let group = seen(peers, replica, &offers.declined).await?;
     if let Some(old) = replaced(&group, &state, |id| peers.quiet_for(id)) {
-        tracing::warn!(old, "another coordinator stands where this one was, and takes its place");
+        tracing::warn!(
+            old,
+            "removing a coordinator because a new coordinator replaced it at the same address"
+        );
         replica.propose(Proposal::RemoveReplica { replica: old, force: false }).await?;
     }
     match due(&group) {
@@ -149,8 +152,10 @@ pub(crate) async fn hand_over(peers: &Peers, replica: &Replica) {
     };
     match timeout(HAND_OVER_MAX, hand_over).await {
         Ok(Some(())) => tracing::info!("leadership.handed_over"),
-        Ok(None) => tracing::debug!("nobody else can lead"),
-        Err(_) => tracing::warn!("stopping as the leader: no other took over in time"),
+        Ok(None) => tracing::debug!("no other coordinator can become the leader"),
+        Err(_) => {
+            tracing::warn!("stopping while still the leader: the leadership transfer timed out")
+        }
     }
 }
 
@@ -197,8 +202,9 @@ pub(crate) async fn announce(peers: Arc<Peers>, replica: Replica) -> anyhow::Res
             tracing::warn!(
                 endpoint = me.endpoint,
                 other = other.id,
-                "another replica was known here: is this the right data directory? If the other \
-                 one is gone for good, remove it from the group"
+                "a different coordinator is registered at this address: check that this is the \
+                 right data directory. If the other coordinator is permanently gone, remove it \
+                 from the cluster"
             );
         }
     }
@@ -227,9 +233,13 @@ async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), St
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => return Err(status),
                 Ok(Err(status)) => {
-                    tracing::debug!(endpoint, why = status.message(), "not announced")
+                    tracing::debug!(
+                        endpoint,
+                        why = status.message(),
+                        "cannot announce this coordinator"
+                    )
                 }
-                Err(_) => tracing::debug!(endpoint, "not announced in time"),
+                Err(_) => tracing::debug!(endpoint, "timed out announcing this coordinator"),
             }
         }
         tokio::time::sleep(ANNOUNCE_PAUSE).await;

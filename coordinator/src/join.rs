@@ -54,7 +54,7 @@ pub(crate) async fn join(
     origin: Option<&Origin>,
 ) -> anyhow::Result<Joined> {
     let Config { data_dir, join: endpoints, .. } = config;
-    let storage_id = storage_id(data_dir).context("name the data directory")?;
+    let storage_id = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     let request = v1::AdmitReplicaRequest {
         storage_id: storage_id.clone(),
         endpoint: advertise.to_owned(),
@@ -64,18 +64,18 @@ pub(crate) async fn join(
         incarnation: 0,
     };
     if let Some(origin) = origin {
-        origin.leave_sign(&storage_id).await.context("write to the origin")?;
+        origin.leave_sign(&storage_id).await.context("cannot write to the object store")?;
     }
     let answer = ask_until_admitted(endpoints, &request, dialler).await;
     if let Some(origin) = origin
         && let Err(error) = origin.remove_sign(&storage_id).await
     {
         // It harms nobody: a name is used once.
-        tracing::warn!(%error, "a sign is left in the origin");
+        tracing::warn!(%error, "cannot remove the join marker from the object store");
     }
     let answer = answer?;
     store_key(&data_dir.join("seal.key"), &answer.seal_key)
-        .context("store the key for secrets that the group gave")?;
+        .context("cannot store the cluster's secrets encryption key")?;
     tracing::info!(replica = answer.replica_id, cluster_id = answer.cluster_id, "replica.joined");
     Ok(Joined { cluster_id: answer.cluster_id, replica_id: answer.replica_id, storage_id })
 }
@@ -105,24 +105,24 @@ async fn ask_until_admitted(
 ) -> anyhow::Result<v1::AdmitReplicaResponse> {
     let started = Instant::now();
     loop {
-        let mut failed = Status::unavailable("no endpoint is known");
+        let mut failed = Status::unavailable("no coordinator address is known");
         for endpoint in endpoints {
             match ask(endpoint, request, dialler).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) if is_final(&status) => {
-                    bail!("the group refuses: {}", status.message())
+                    bail!("the cluster rejected this coordinator: {}", status.message())
                 }
                 Err(status) => failed = status,
             }
         }
         if started.elapsed() >= JOIN_MAX {
             bail!(
-                "no coordinator of the group answers at {}: {}",
+                "cannot reach any coordinator of the cluster at {}: {}",
                 endpoints.join(", "),
                 failed.message()
             );
         }
-        tracing::debug!(why = failed.message(), "not admitted yet");
+        tracing::debug!(why = failed.message(), "not admitted to the cluster yet");
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -142,7 +142,7 @@ async fn ask(
         let status = match asked.await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => status,
-            Err(_) => return Err(Status::deadline_exceeded("no answer in time")),
+            Err(_) => return Err(Status::deadline_exceeded("the request timed out")),
         };
         match leader::leader_of(&status) {
             Some(hint) if hints < HINTS_MAX => {

@@ -129,7 +129,7 @@ pub(crate) async fn run(
     let mut pending = match blocking(move || listing.attempts()).await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the logs of earlier attempts cannot be listed");
+            tracing::warn!(%error, "cannot list the logs of earlier attempts");
             BTreeSet::new()
         }
         Err(_) => return Ok(()),
@@ -197,7 +197,8 @@ async fn pass(
             Ok(false) => (),
             Err(error) => {
                 let error = format!("{error:#}");
-                tracing::warn!(%run, ?work, error, "the log of an attempt that is over is not put away yet");
+                tracing::warn!(%run, ?work, error, "cannot archive the log of a finished \
+                     attempt yet");
                 failures += 1;
                 if failures == FAILURES_MAX {
                     return;
@@ -286,7 +287,10 @@ async fn keep(
     };
     let mut blobs = blocking(put).await??;
     let lost = front.publish(FUNCTION, blobs.values().copied().collect()).await?;
-    anyhow::ensure!(lost.is_empty(), "the store lost what was just put");
+    anyhow::ensure!(
+        lost.is_empty(),
+        "the log is missing from the store right after it was written"
+    );
     for (stream, known) in known {
         let ours = blobs.entry(stream).or_insert(known);
         if known.size > ours.size {

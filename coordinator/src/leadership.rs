@@ -90,7 +90,7 @@ impl Leadership {
             others.filter_map(|id| Some(format!("{id} at {}", state.replica(*id)?.endpoint)));
         let others = Vec::from_iter(others).join(", ");
         if !others.is_empty() {
-            why = format!("{why}. The other voters: {others}");
+            why = format!("{why}. Other voters: {others}");
         }
         leaderless(&why)
     }
@@ -176,32 +176,37 @@ impl Leadership {
 /// last entry that it knows to be committed.
 fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> String {
     let last = match known.as_ms() {
-        0 => "and knows nothing of the group yet".to_owned(),
-        _ => format!("and its last entry is of {} UTC", known.date()),
+        0 => "it has no cluster state yet".to_owned(),
+        _ => format!("its last log entry is from {} UTC", known.date()),
     };
     let stopped = standing.stopped_count;
     let why = match (standing.put_back, standing.stopped) {
         _ if stopped > 0 && 2 * stopped >= voters => format!(
-            ". {stopped} of {voters} replicas have stopped for good, so that there is no majority any more: see the \
-             runbook `lost-quorum`"
+            ". {stopped} of {voters} coordinators have stopped permanently, so the cluster has \
+             lost its quorum: see ops/runbooks/lost-quorum.md"
         ),
         (Some(replica), _) => format!(
-            ". The directory of replica {replica} is a copy that was put back: it does not vote before the others \
-             have said that nothing is missing in it, so start them all"
+            ". The data directory of coordinator {replica} was restored from a copy, so it \
+             cannot vote until the others confirm that no data is missing: start all \
+             coordinators"
         ),
         (None, Some(replica)) => format!(
-            ". Replica {replica} has stopped for good, and its log says why: start the others"
+            ". Coordinator {replica} has stopped permanently (see its log): start the other \
+             coordinators"
         ),
         (None, None) if standing.busy => {
-            ". Elections keep failing, though others are there: a machine or a disk is too \
-             busy to answer in time, see the runbook `no-leader`"
+            ". Elections keep failing although other coordinators are reachable, because a \
+             machine or disk is too slow to respond: see ops/runbooks/no-leader.md"
                 .to_owned()
         }
-        (None, None) => ". Start the others; if most of them are gone for good, see the runbook \
-                         `lost-quorum`; if they run, or have new addresses, `no-leader`"
-            .to_owned(),
+        (None, None) => {
+            ". Start the other coordinators. If most of them are permanently gone, see \
+             ops/runbooks/lost-quorum.md; if they are running or have new addresses, see \
+             ops/runbooks/no-leader.md"
+                .to_owned()
+        }
     };
-    format!("this coordinator hears of none that leads, {last}{why}")
+    format!("this coordinator cannot find a leader ({last}){why}")
 }
 
 impl Term {
@@ -224,22 +229,26 @@ mod tests {
     fn who_hears_of_no_leader_says_what_it_knows_and_what_helps() {
         check(
             "",
-            "hears of none that leads, and its last entry is of 1970-01-01 00:00:07 UTC. Start the others",
+            "cannot find a leader (its last log entry is from 1970-01-01 00:00:07 UTC). Start \
+             the other",
         );
         check(
             "new",
-            "hears of none that leads, and knows nothing of the group yet. Start the others",
+            "cannot find a leader (it has no cluster state yet). Start the other coordinators",
         );
-        check("busy", "too busy to answer in time, see the runbook `no-leader`$");
+        check("busy", "too slow to respond: see ops/runbooks/no-leader.md$");
         check(
             "stopped=1",
-            "Replica 3 has stopped for good, and its log says why: start the others$",
+            "Coordinator 3 has stopped permanently (see its log): start the other coordinators$",
         );
-        check("stopped=1 busy", "start the others$");
-        check("stopped=2", "2 of 3 replicas have stopped for good, so that there is no majority");
-        check("put-back", "The directory of replica 2 is a copy that was put back");
-        check("put-back stopped=1", "so start them all$");
-        check("put-back stopped=2", "see the runbook `lost-quorum`$");
+        check("stopped=1 busy", "start the other coordinators$");
+        check(
+            "stopped=2",
+            "2 of 3 coordinators have stopped permanently, so the cluster has lost its quorum",
+        );
+        check("put-back", "The data directory of coordinator 2 was restored from a copy");
+        check("put-back stopped=1", "start all coordinators$");
+        check("put-back stopped=2", "see ops/runbooks/lost-quorum.md$");
     }
 
     /// Of three. `$`: nothing follows.

@@ -192,7 +192,7 @@ impl Lines {
             let mut index = this.known.get(&key).map(Arc::unwrap_or_clone).unwrap_or_default();
             let lines = index
                 .read(&file, &wanted)
-                .map_err(|error| Status::internal(format!("the log cannot be read: {error}")))?;
+                .map_err(|error| Status::internal(format!("cannot read the log: {error}")))?;
             let weight = index.ends.len() + 16;
             this.known.insert(key, Arc::new(index), weight);
             Ok(lines)
@@ -212,7 +212,7 @@ impl Lines {
     }
 
     fn documents_of(&self, state: &State, run: RunId) -> Result<ProjectDocuments, Status> {
-        let run = state.run(run).ok_or_else(|| Status::not_found("the run is gone"))?;
+        let run = state.run(run).ok_or_else(|| Status::not_found("the run no longer exists"))?;
         Ok(self.documents.of(run.definition.space()))
     }
 }

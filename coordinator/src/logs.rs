@@ -31,9 +31,9 @@ const STREAMS_MAX: usize = STEPS_PER_JOB_MAX + STAGES_PER_JOB_MAX;
 /// Why an append was not taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
-    #[error("`{0}` is no log stream: want a step's number or {JOB_LOG_STREAM}")]
+    #[error("invalid log stream `{0}`: expected a step number or {JOB_LOG_STREAM}")]
     Stream(u32),
-    #[error("cannot use the log `{path}`")]
+    #[error("cannot access the log file `{path}`")]
     Io {
         path: PathBuf,
         #[source]

@@ -97,13 +97,14 @@ impl Losses {
             && at.elapsed() < STARTS_WITHIN
         {
             return Some(format!(
-                "it has started {count} times in a row; it crashes, or another machine has a copy of its data folder"
+                "the agent restarted {count} times in a row; either it is crashing or another \
+                 machine has a copy of its data directory"
             ));
         }
         let all = self.in_a_row.lock();
         let InARow { count, is_to_blame, at, log, .. } = all.get(&agent)?;
         (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR)
-            .then(|| format!("{count} in a row, and others can run them; see `{log}`"))
+            .then(|| format!("{count} in a row that other agents can run; see `{log}`"))
     }
 }
 

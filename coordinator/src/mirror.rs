@@ -121,7 +121,9 @@ impl Mirror {
                 // It ended, and this replica will hear of it.
                 Ok(()) => return,
                 Err(status) if status.code() == Code::NotFound => return,
-                Err(status) => tracing::debug!(%run, %status, "the leader tells no more of a run"),
+                Err(status) => {
+                    tracing::debug!(%run, %status, "the leader stopped sending updates for a run")
+                }
             }
             tokio::time::sleep(PAUSE).await;
         }

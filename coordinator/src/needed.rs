@@ -52,7 +52,7 @@ pub(crate) fn in_own_store(
     let unknown = |error: &anyhow::Error| {
         tracing::warn!(
             error = format!("{error:#}"),
-            "cannot tell what open runs need: nothing is evicted"
+            "cannot determine which blobs active runs need, so nothing is evicted"
         );
     };
     list().inspect_err(unknown).ok()

@@ -10,94 +10,115 @@ use steading_proto::tls::Identity;
 /// What is shown, for whoever reads it.
 pub fn describe() {
     for (name, unit, what) in [
-        ("steading_leader", Unit::Count, "Whether this coordinator leads."),
+        ("steading_leader", Unit::Count, "Whether this coordinator is the leader (1) or not (0)."),
         (
             "steading_coordinator_ready",
             Unit::Count,
-            "Whether it can be asked: `/readyz` says why not.",
+            "Whether this coordinator is ready to serve requests. If not, `/readyz` gives the \
+             reason.",
         ),
-        ("steading_voters", Unit::Count, "Coordinators that vote, as the leader knows them."),
-        ("steading_voters_silent", Unit::Count, "Those of them that do not answer the leader."),
+        ("steading_voters", Unit::Count, "Number of voting coordinators, as seen by the leader."),
+        (
+            "steading_voters_silent",
+            Unit::Count,
+            "Number of voting coordinators that are not responding to the leader.",
+        ),
         (
             "steading_log_ahead_seconds",
             Unit::Seconds,
-            "By how much the time in the log is ahead of the leader's clock: it stands still for so long.",
+            "How far the time in the Raft log is ahead of the leader's clock. The farm's time \
+             does not advance until the clock catches up.",
         ),
-        ("steading_jobs_queued", Unit::Count, "Jobs that wait for an agent."),
-        ("steading_jobs_running", Unit::Count, "Jobs that agents have."),
+        ("steading_jobs_queued", Unit::Count, "Number of jobs waiting for an agent."),
+        ("steading_jobs_running", Unit::Count, "Number of jobs assigned to agents."),
         (
             "steading_queue_age_seconds",
             Unit::Seconds,
-            "For how long the oldest job has waited that could run.",
+            "How long the oldest runnable job has been queued.",
         ),
-        (
-            "steading_agents",
-            Unit::Count,
-            "Agents that jobs may go to, by whether they are connected.",
-        ),
-        ("steading_slots", Unit::Count, "Jobs that the connected agents can run at once."),
-        ("steading_pool_pods_wanted", Unit::Count, "Pods that a pool should have."),
-        ("steading_pool_pods", Unit::Count, "Pods that it has, by what their agents do."),
+        ("steading_agents", Unit::Count, "Number of registered agents, by connection state."),
+        ("steading_slots", Unit::Count, "Total number of job slots on connected agents."),
+        ("steading_pool_pods_wanted", Unit::Count, "Desired number of pods in a pool."),
+        ("steading_pool_pods", Unit::Count, "Number of pods in a pool, by agent state."),
         (
             "steading_pool_jobs_queued",
             Unit::Count,
-            "Jobs that wait, by the pool that grows for them.",
+            "Number of queued jobs, by the pool that scales up for them.",
         ),
         (
             "steading_pool_pending_seconds",
             Unit::Seconds,
-            "The longest wait of a pod for its agent.",
+            "Longest time that a pod in a pool has been waiting for its agent to connect.",
         ),
         (
             "steading_pools_failing",
             Unit::Count,
-            "Whether Kubernetes or a template hinders the pools.",
+            "Whether a Kubernetes error or an invalid template is preventing pool management.",
         ),
-        ("steading_rollouts_stuck", Unit::Count, "Rollouts of which nobody knows what serves."),
-        ("steading_bridges_troubled", Unit::Count, "Bridges to forges that have a problem."),
+        (
+            "steading_rollouts_stuck",
+            Unit::Count,
+            "Number of stuck rollouts, where it is unknown which release is serving traffic.",
+        ),
+        ("steading_bridges_troubled", Unit::Count, "Number of runner bridges that have a problem."),
         (
             "steading_repositories_troubled",
             Unit::Count,
-            "Repositories whose events, polls or statuses keep failing.",
+            "Number of repositories whose events, polls or commit statuses keep failing.",
         ),
         (
             "steading_bridge_runner_age_seconds",
             Unit::Seconds,
-            "Since GitHub's runner was given, by whole days.",
+            "Time since the GitHub runner package was uploaded, rounded down to whole days.",
         ),
-        ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
+        ("steading_disk_free_bytes", Unit::Bytes, "Free space on the coordinator's disk."),
         (
             "steading_transfer_free_bytes",
             Unit::Bytes,
-            "What blobs on their way leave of `transfer_bytes_max`.",
+            "Part of `transfer_bytes_max` that is not in use by blob transfers.",
         ),
-        ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
+        (
+            "steading_disk_low",
+            Unit::Count,
+            "Whether the coordinator is rejecting new runs because its disk is nearly full or \
+             not writable.",
+        ),
         (
             "steading_backup_age_seconds",
             Unit::Seconds,
-            "Of the newest backup that was read back; without one, of the leader's process.",
+            "Age of the newest verified backup, or of the leader's process if there is no backup.",
         ),
-        (CERTIFICATE, Unit::Count, "Which part of its certificate's life is left."),
+        (CERTIFICATE, Unit::Count, "Fraction of the certificate's lifetime that remains."),
     ] {
         describe_gauge!(name, unit, what);
     }
     for (name, what) in [
-        ("steading_elections_won_total", "How often this coordinator began to lead."),
-        ("steading_proposals_total", "Changes of the farm's state that were asked for here."),
+        ("steading_elections_won_total", "Number of times this coordinator became the leader."),
+        ("steading_proposals_total", "Number of state changes proposed on this coordinator."),
         (
             "steading_object_store_failures_total",
-            "Requests that failed because the object store did.",
+            "Number of requests that failed because of an object store error.",
         ),
-        ("steading_collected_bytes_total", "What the collector deleted from the object store."),
-        ("steading_runs_total", "Runs that ended, by result."),
-        ("steading_preemptions_total", "Attempts of their jobs whose machine was taken away."),
-        ("steading_farm_retries_total", "Attempts of their jobs that the farm lost otherwise."),
+        (
+            "steading_collected_bytes_total",
+            "Bytes that the garbage collector deleted from the object store.",
+        ),
+        ("steading_runs_total", "Number of finished runs, by result."),
+        (
+            "steading_preemptions_total",
+            "Number of job attempts in finished runs whose machine was preempted.",
+        ),
+        (
+            "steading_farm_retries_total",
+            "Number of job attempts in finished runs that were lost to other infrastructure \
+             failures.",
+        ),
     ] {
         describe_counter!(name, what);
     }
     let (log, job) = ("steading_log_sync_seconds", "steading_job_seconds");
-    describe_histogram!(log, Unit::Seconds, "How long the disk takes to keep what was written.");
-    describe_histogram!(job, Unit::Seconds, "From a job's last start to its end, by result.");
+    describe_histogram!(log, Unit::Seconds, "Time taken to sync the Raft log to disk.");
+    describe_histogram!(job, Unit::Seconds, "Duration of a job's last attempt, by result.");
 }
 
 const CERTIFICATE: &str = "steading_certificate_life_left_ratio";

@@ -58,13 +58,14 @@ impl Offers {
                     return offer.map_or(Offered::Nothing, Offered::Ready);
                 }
                 Err(error) if error.is_transient() => {
-                    tracing::warn!(job = %job.id, %error, "what a job needs cannot be had for now");
+                    tracing::warn!(job = %job.id, %error, "cannot load a job's spec or secrets \
+                         yet");
                     if Instant::now() >= until {
                         return Offered::NotNow;
                     }
                 }
                 Err(error) => {
-                    tracing::error!(job = %job.id, %error, "a job cannot be offered");
+                    tracing::error!(job = %job.id, %error, "cannot offer a job to an agent");
                     self.give_up(lease, &error).await;
                     return Offered::Nothing;
                 }
@@ -112,7 +113,9 @@ impl Offers {
             for (project, name, sealed) in shared.filter(|it| spec.may_read(it.1) && !is_own(it.1))
             {
                 let value = documents.all().sealer().open_value(project, name, sealed);
-                let lost = |error| format!("`{name}` of the project: {error}; set it again");
+                let lost = |error| {
+                    format!("cannot decrypt project secret `{name}`: {error}; set it again")
+                };
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
                 secrets.insert(name.to_owned(), value);
             }
@@ -130,7 +133,7 @@ impl Offers {
                 let value = documents.all().sealer().open_value(project, &whole, sealed);
                 let lost = |error| {
                     DocumentError::CallersSecrets(format!(
-                        "`{name}` of the environment: {error}; set it again"
+                        "cannot decrypt environment secret `{name}`: {error}; set it again"
                     ))
                 };
                 secrets.retain(|other, _| !other.eq_ignore_ascii_case(name));
@@ -142,12 +145,12 @@ impl Offers {
     }
 
     async fn give_up(&self, lease: Lease, error: &DocumentError) {
-        let why = format!("the job cannot be started: {error}");
+        let why = format!("cannot start the job: {error}");
         let outcome = Outcome::failure(FailureClass::Config, &why);
         if let Err(error) = self.replica.propose(Proposal::CompleteAttempt { lease, outcome }).await
         {
             // The lease expires, and the next attempt ends up here again.
-            tracing::warn!(%error, "a job that cannot be offered was not ended");
+            tracing::warn!(%error, "cannot fail a job that could not be offered");
         }
     }
 }

@@ -35,7 +35,7 @@ const PERIOD: Duration = Duration::from_secs(3);
 /// After so many looks in vain it hands over: by then the others have tried as well.
 const FAILED_LOOKS_MAX: u32 = 3;
 
-const NO_ANSWER: &str = "its object store does not answer";
+const NO_ANSWER: &str = "the object store is not responding";
 
 /// Checks that the origin, if there is one, is the group's, and makes it so for the first
 /// replica of a new group.
@@ -53,15 +53,16 @@ pub(crate) async fn settle(
         let Membership { voters, voters_outgoing, .. } = &*replica.membership();
         if voters.iter().chain(voters_outgoing).any(|voter| *voter != replica.id()) {
             bail!(
-                "this coordinator is one of several, and they have no blobs in common: name \
-                 their directory or bucket with --object-store"
+                "this coordinator is part of a cluster, which requires a shared object store: \
+                 pass the cluster's directory or bucket with --object-store"
             );
         }
         if data_dir.join(SEEN).exists() {
             bail!(
-                "this coordinator kept its blobs in a directory or bucket, and is started without: \
-                 its runs would fail for want of them. Name it with --object-store, as before; if \
-                 it is gone for good, remove `{}`, and what only it had is lost",
+                "this coordinator previously used an object store but was started without one, \
+                 so its runs would fail on missing blobs: pass --object-store as before. If the \
+                 object store is permanently gone, delete `{}`; data that was stored only there \
+                 is lost",
                 data_dir.join(SEEN).display()
             );
         }
@@ -83,13 +84,20 @@ pub(crate) async fn settle(
                 found_once(origin, data_dir).await?;
             }
             // This coordinator may have been alone so far, and its store the origin.
-            let (blobs, results) =
-                front.publish_all().await.context("send the store's blobs to the origin")?;
+            let (blobs, results) = front
+                .publish_all()
+                .await
+                .context("cannot upload local blobs to the object store")?;
             publish_objects(origin, data_dir)
                 .await
-                .context("send its own objects to the origin")?;
+                .context("cannot upload local objects to the object store")?;
             origin.adopt(&cluster).await?;
-            tracing::info!(origin = origin.place(), blobs, results, "the group has its origin");
+            tracing::info!(
+                origin = origin.place(),
+                blobs,
+                results,
+                "object store initialized for the cluster"
+            );
         }
         let earlier = Some(seen.trim()).filter(|earlier| !earlier.is_empty());
         if let Some(earlier) = earlier.filter(|_| replica == FIRST_REPLICA) {
@@ -125,7 +133,8 @@ pub(crate) fn own_objects(data_dir: &Path) -> Result<Option<Origin>, OriginError
 pub(crate) async fn may_found(config: &Config) -> anyhow::Result<()> {
     let is_new = !config.another_farm && !config.data_dir.join(SEEN).exists();
     let Some(setting) = config.object_store.clone().filter(|_| is_new) else { return Ok(()) };
-    let origin = blocking(move || setting.open()).await.context("open the origin")??;
+    let origin =
+        blocking(move || setting.open()).await.context("cannot open the object store")??;
     found_once(&origin, &config.data_dir).await
 }
 
@@ -135,9 +144,10 @@ async fn found_once(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     let farms = origin.list_objects(&["clusters"]).await?;
     let Some(farm) = farms.first() else { return Ok(()) };
     bail!(
-        "`{}` is the object store of another farm, `{}`. If this coordinator was of that farm, and lost what \
-         was in `{}`: let it join the others with an empty --data-dir, --join and --token, or bring it back \
-         from a backup. If this is a farm of its own, name another object store, or say --another-farm",
+        "`{}` is the object store of an existing farm, `{}`. If this coordinator belonged to \
+         that farm and lost its data in `{}`, rejoin with an empty --data-dir, --join and \
+         --token, or restore it from a backup. To create a separate farm, use a different \
+         object store or pass --another-farm",
         origin.place(),
         farm.name,
         data_dir.display()
@@ -148,7 +158,7 @@ async fn found_once(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
 pub(crate) fn expect(data_dir: &Path, cluster: &str) -> anyhow::Result<()> {
     let note = data_dir.join(SEEN);
     std::fs::write(&note, format!("{cluster}\n"))
-        .with_context(|| format!("write `{}`", note.display()))
+        .with_context(|| format!("cannot write `{}`", note.display()))
 }
 
 /// Whether this is the origin that the group shares. For whoever is about to join it.
@@ -178,7 +188,7 @@ pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String
 }
 
 fn unusable(error: OriginError) -> String {
-    format!("its object store cannot be used: {:#}", anyhow::Error::from(error))
+    format!("the object store is unusable: {:#}", anyhow::Error::from(error))
 }
 
 /// The same, and whether it takes what is written. A coordinator is ready without that: runs can be read and cancelled.
@@ -194,20 +204,21 @@ pub(crate) async fn is_writable(front: &Front, cluster: &str, disk: &Disk) -> Re
     let (Some(dir), disk) = (origin.dir().map(Path::to_owned), disk.clone()) else { return Ok(()) };
     let look = tokio::time::timeout(ANSWER_MAX, blocking(move || disk.trouble_of(&dir))).await;
     match look.map_err(|_| NO_ANSWER)? {
-        Ok(Some(trouble)) => Err(format!("its object store {trouble}")),
+        Ok(Some(trouble)) => Err(format!("the object store {trouble}")),
         _ => Ok(()),
     }
 }
 
 fn gave_reads(origin: &Origin) -> Result<(), String> {
-    let told = |why| format!("its object store fails reads, and jobs may wait or fail: {why}");
+    let told = |why| format!("the object store is failing reads, so jobs may wait or fail: {why}");
     origin.read_failure().map(told).map_or(Ok(()), Err)
 }
 
 fn took_writes(origin: &Origin) -> Result<(), String> {
     origin.refusal().map_or(Ok(()), |why| {
         Err(format!(
-            "its object store refuses writes, and jobs that are done may wait for it: {why}"
+            "the object store is rejecting writes, so finished jobs may be waiting to upload \
+             their results: {why}"
         ))
     })
 }
@@ -232,7 +243,7 @@ pub(crate) async fn watch(
         // What fails though the look goes well is told of, and would be no better for the next leader.
         let why = seen.and(took_writes(&origin)).and(gave_reads(&origin)).err().unwrap_or_default();
         if failed == FAILED_LOOKS_MAX {
-            tracing::error!(why, "the object store fails");
+            tracing::error!(why, "the object store keeps failing its health check");
         }
         *peers.own_origin_error.lock() = why;
         let others = peers.origin_errors();

@@ -89,8 +89,10 @@ impl Pins {
     ) -> Result<v1::PinActionResponse, Status> {
         let v1::PinActionRequest { action, commit, tree, .. } = request;
         if action.is_empty() || action.len() > ACTION_BYTES_MAX {
-            let message =
-                format!("`action` has {} bytes, want 1 to {ACTION_BYTES_MAX}", action.len());
+            let message = format!(
+                "invalid `action`: expected 1 to {ACTION_BYTES_MAX} bytes, found {}",
+                action.len()
+            );
             return Err(Status::invalid_argument(message));
         }
         let hash = blake3::hash(action.as_bytes()).to_hex();
@@ -104,7 +106,7 @@ impl Pins {
         let name: &[&str] = &[PINS, &run, &hash];
         if !commit.is_empty() {
             if !steading_model::is_commit(&commit) {
-                return Err(Status::invalid_argument(format!("`{commit}` is no commit")));
+                return Err(Status::invalid_argument(format!("`{commit}` is not a commit SHA")));
             }
             let pin = Pin { action, commit: commit.clone(), tree: tree.clone() };
             let bytes = serde_json::to_vec(&pin).map_err(internal)?;
@@ -117,8 +119,9 @@ impl Pins {
 }
 
 fn answer(found: &[u8]) -> Result<v1::PinActionResponse, Status> {
-    let pin: Pin = serde_json::from_slice(found)
-        .map_err(|error| Status::data_loss(format!("the pin of an action: {error}")))?;
+    let pin: Pin = serde_json::from_slice(found).map_err(|error| {
+        Status::data_loss(format!("cannot parse an action's pinned commit: {error}"))
+    })?;
     Ok(v1::PinActionResponse { commit: pin.commit, tree: pin.tree })
 }
 

@@ -47,8 +47,9 @@ impl Prices {
         let reached = self.cap(state, project.as_str(), &month).filter(|it| it.spent >= it.cap);
         let Some(v1::Cap { spent, cap, .. }) = reached else { return Ok(()) };
         Err(Status::out_of_range(format!(
-            "the jobs of project `{project}` have cost {spent:.2} in {month}, and its cap is {cap} \
-             (`stead cost`): wait for the next month, or have `monthly_caps` of the coordinators raised"
+            "project `{project}` has spent {spent:.2} in {month} and reached its monthly cap of \
+             {cap} (see `stead cost`): wait until next month, or have `monthly_caps` raised in \
+             the coordinators' config"
         )))
     }
 
@@ -58,10 +59,16 @@ impl Prices {
         let v1::Cap { spent, cap, unpriced_pools, .. } =
             self.cap(state, project.as_str(), &month)?;
         let unpriced = unpriced_pools.first().map(|pool| {
-            format!("the cap of project `{project}` does not count its jobs in pool `{pool}`, which has no price (`stead cost`)")
+            format!(
+                "jobs in pool `{pool}` do not count toward the monthly cap of project \
+                 `{project}`, because the pool has no price (see `stead cost`)"
+            )
         });
         let near = (spent >= cap * WARNED_FROM).then(|| {
-            format!("the jobs of project `{project}` have cost {spent:.2} in {month}: at {cap} its runs are refused (`stead cost`)")
+            format!(
+                "project `{project}` has spent {spent:.2} in {month}; new runs are rejected \
+                 once it reaches its monthly cap of {cap} (see `stead cost`)"
+            )
         });
         near.or(unpriced)
     }

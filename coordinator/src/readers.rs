@@ -166,7 +166,9 @@ impl Readers {
         }
         let crowded = async move {
             told.await;
-            Status::unavailable("too many read runs and logs here at once; ask again")
+            Status::unavailable(
+                "too many clients are following runs and logs on this coordinator; try again",
+            )
         };
         Body::new(Until::new(Body::new(Seated(seat)), Box::pin(crowded)))
     }

@@ -57,15 +57,15 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     };
     let at = restore.clone();
     let (_lock, manifest, state) = blocking(move || {
-        let lock = DirLock::take(&at.data_dir).context("lock the data directory")?;
+        let lock = DirLock::take(&at.data_dir).context("cannot lock the data directory")?;
         if at.data_dir.join("replica").exists() {
             bail!(
-                "`{}` is a coordinator's already: restore into an empty directory",
+                "`{}` already contains a coordinator's data: restore into an empty directory",
                 at.data_dir.display()
             );
         }
-        let (manifest, state) =
-            backup::read(&at.file).with_context(|| format!("read `{}`", at.file.display()))?;
+        let (manifest, state) = backup::read(&at.file)
+            .with_context(|| format!("cannot read `{}`", at.file.display()))?;
         Ok((lock, manifest, state))
     })
     .await??;
@@ -73,8 +73,9 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
         // The old farm may have got it after the backup.
         if !manifest.shared_origin && !origin.is_adopted(&manifest.cluster_id).await? {
             bail!(
-                "this backup's farm had no object store: put its folders `cas` and `objects` into --data-dir, and restore \
-                 without one. A coordinator that is then started with --object-store sends them there"
+                "this backup comes from a farm without an object store: copy that farm's `cas` \
+                 and `objects` directories into --data-dir and restore without --object-store. \
+                 If you then start the coordinator with --object-store, it uploads them"
             );
         }
         origin::check(origin, &manifest.cluster_id).await?;
@@ -108,7 +109,8 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
             anyhow::Ok(())
         };
         told.await.context(
-            "the object store does not know the new farm: restore again, into an empty directory",
+            "cannot register the restored farm in the object store, so restore again into an \
+             empty directory",
         )?;
     }
     go_on_alone(&dir, &founded.cluster_id, &manifest.cluster_id).await?;
@@ -157,7 +159,8 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
     let level = salvaged.state.feature_level();
     if level > FEATURE_LEVEL {
         bail!(
-            "its group is of feature level {level}, this version knows {FEATURE_LEVEL}: use a newer one"
+            "the cluster is at feature level {level}, but this version supports only level \
+             {FEATURE_LEVEL}: use a newer version"
         );
     }
     set_identity_aside(data_dir)?;
@@ -166,9 +169,9 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
 
 fn lock_existing(data_dir: &Path) -> anyhow::Result<DirLock> {
     if !data_dir.join("replica").is_dir() {
-        bail!("`{}` holds no coordinator", data_dir.display());
+        bail!("`{}` is not a coordinator's data directory", data_dir.display());
     }
-    DirLock::take(data_dir).context("stop the coordinator first")
+    DirLock::take(data_dir).context("cannot lock the data directory (stop the coordinator first)")
 }
 
 /// Before the new group is there: it must not come up with the old one's CA.
@@ -177,7 +180,7 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
         let of_old = data_dir.join(name);
         if of_old.exists() {
             std::fs::rename(&of_old, free_name(&of_old))
-                .with_context(|| format!("set `{}` aside", of_old.display()))?;
+                .with_context(|| format!("cannot move `{}` aside", of_old.display()))?;
         }
     }
     Ok(())
@@ -185,19 +188,20 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Makes what is in the file `keys` the directory's key for secrets.
 fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> {
-    let key = std::fs::read(keys).with_context(|| format!("read `{}`", keys.display()))?;
+    let key = std::fs::read(keys).with_context(|| format!("cannot read `{}`", keys.display()))?;
     if let Ok(key) = key[..].try_into()
         && !opens_any(&Sealer::of(key)?, state)
     {
         bail!(
-            "`{}` opens none of the secrets in this backup: is it another farm's? Name the right one, or none",
+            "`{}` cannot decrypt any secret in this backup, so it may belong to another farm: \
+             pass the correct key file, or none",
             keys.display()
         );
     }
     match secrets::store_key(&data_dir.join("seal.key"), &key) {
         Err(SecretsError::KeyLength { .. }) => bail!(
-            "`{}` is no key for secrets. That of a backup store is sealed: say --backup-store and \
-             --private-key-file, or open it first",
+            "`{}` is not a secrets encryption key. The key file in a backup store is itself \
+             encrypted: pass --backup-store and --private-key-file, or decrypt the file first",
             keys.display()
         ),
         stored => Ok(stored?),

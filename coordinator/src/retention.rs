@@ -77,7 +77,7 @@ async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: usi
             // The next run that ends tries again.
             Err(ProposeError::NotLeader | ProposeError::Stopped | ProposeError::Busy) => return,
             Err(error) => {
-                tracing::warn!(%error, "runs were not retired");
+                tracing::warn!(%error, "retention cannot delete old runs");
                 return;
             }
         }
@@ -88,7 +88,8 @@ async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: usi
 async fn remove_objects(replica: &Replica, objects: &Origin, runs: Vec<RunId>) {
     let remove = |run| async move {
         if let Err(error) = run_objects::remove(objects, replica.cluster_id(), run).await {
-            tracing::warn!(%error, %run, "what a retired run has in the origin stays for now");
+            tracing::warn!(%error, %run, "cannot remove a deleted run's objects from the object \
+                 store yet");
         }
     };
     stream::iter(runs).for_each_concurrent(REMOVALS_AT_ONCE, remove).await;
@@ -99,7 +100,7 @@ async fn remove_left_objects(replica: &Replica, objects: &Origin) {
     let runs = match run_objects::runs(objects, replica.cluster_id()).await {
         Ok(runs) => runs,
         Err(error) => {
-            tracing::warn!(%error, "cannot look for what retired runs have in the origin");
+            tracing::warn!(%error, "cannot list the objects of deleted runs in the object store");
             return;
         }
     };
@@ -126,7 +127,7 @@ async fn remove_logs(replica: &Replica, logs: &Arc<Logs>, runs: Option<Vec<RunId
     });
     match removed.await {
         Ok(Ok(())) => (),
-        Ok(Err(error)) => tracing::warn!(%error, "logs of retired runs were not removed"),
-        Err(error) => tracing::warn!(%error, "logs of retired runs were not removed"),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot remove the logs of deleted runs"),
+        Err(error) => tracing::warn!(%error, "cannot remove the logs of deleted runs"),
     }
 }

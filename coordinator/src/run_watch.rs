@@ -67,7 +67,7 @@ pub(crate) async fn follow(
             tokio::time::sleep(COALESCE).await;
         }
     }
-    anyhow::bail!("the replica has stopped by itself; its log says why")
+    anyhow::bail!("the Raft replica stopped unexpectedly: see the coordinator's log")
 }
 
 #[cfg(test)]

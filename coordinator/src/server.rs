@@ -103,13 +103,13 @@ impl Coordinator {
         agent: oneshot::Sender<Store>,
     ) -> anyhow::Result<Self> {
         config.validate()?;
-        let lock = DirLock::take(&config.data_dir).context("lock the data directory")?;
+        let lock = DirLock::take(&config.data_dir).context("cannot lock the data directory")?;
         second::check(&config.data_dir)?;
         let joined = parts::join(&config).await?;
         let opening = config.clone();
         let opened = blocking(move || parts::open(&opening, joined, agent)).await;
         let Opened { parts, thread, notices, outbound } =
-            opened.context("open the data directory")??;
+            opened.context("cannot open the data directory")??;
         let coordinator = Self {
             parts,
             thread: Some(thread),
@@ -147,7 +147,7 @@ impl Coordinator {
             }
         };
         if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
-            tracing::warn!("serving before the whole log is known to be applied");
+            tracing::warn!("serving requests although the Raft log may not be fully applied yet");
         }
         // As with the state of a later version. Else its one client would take it for away, and wait.
         if config.alone.is_some() && coordinator.failure.happened.is_cancelled() {
@@ -207,11 +207,12 @@ impl Coordinator {
         }
         let (secured, config) = (self.parts.secured.clone(), self.config.clone());
         let opened = move || secured.open(&config.data_dir, config.ca.as_ref());
-        blocking(opened).await.context("open the identity")??;
+        blocking(opened).await.context("cannot load the coordinator's identity")??;
         let Parts { secured, replica, connections, .. } = self.parts.clone();
         self.task("identity", Credentials::keep(secured, replica, connections, self.stop.clone()));
         drop(securing);
-        let credentials = self.parts.secured.get().context("the identity was not opened")?;
+        let credentials =
+            self.parts.secured.get().context("the coordinator's identity is not loaded")?;
         Ok(Arc::clone(&credentials.identity))
     }
 
@@ -281,7 +282,7 @@ impl Coordinator {
         };
         tokio::select! {
             served = router.serve_with_incoming_shutdown(incoming, signal) => {
-                served.context("serve connections")?;
+                served.context("cannot serve connections")?;
             }
             // A client that never closes must not keep the process.
             () = overdue => (),
@@ -318,15 +319,18 @@ impl Coordinator {
             let joined = blocking(|| thread.join());
             tokio::time::timeout(bound(STOP_REPLICA), joined)
                 .await
-                .map_err(|_| self.failure.take_or("the replica does not stop: its disk hangs"))?
-                .context("stop the replica")?
-                .context("the replica failed")?;
+                .map_err(|_| {
+                    self.failure
+                        .take_or("timed out stopping the Raft replica: the disk is not responding")
+                })?
+                .context("cannot stop the Raft replica")?
+                .context("the Raft replica failed")?;
         }
         if self.failure.happened.is_cancelled() {
             return Err(self.failure.take());
         }
-        streams.context("streams did not end in time")?;
-        tasks.context("background tasks did not end in time")
+        streams.context("timed out waiting for streams to close")?;
+        tasks.context("timed out waiting for background tasks to stop")
     }
 
     fn start_tasks(&self, notices: mpsc::Receiver<Notice>, outbound: mpsc::Receiver<Vec<Message>>) {
@@ -445,9 +449,13 @@ impl Coordinator {
         self.tasks.spawn(async move {
             let ended = run.await;
             if !stop.is_cancelled() {
-                let error = ended.err().unwrap_or_else(|| anyhow::anyhow!("it ended by itself"));
-                let error = error.context(format!("background task `{name}`"));
-                tracing::error!(error = format!("{error:#}"), "the coordinator cannot go on");
+                let error =
+                    ended.err().unwrap_or_else(|| anyhow::anyhow!("the task exited unexpectedly"));
+                let error = error.context(format!("background task `{name}` failed"));
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "the coordinator is stopping after a fatal error"
+                );
                 failure.report(error);
             }
         });

@@ -79,7 +79,7 @@ impl Shares {
             tracing::warn!(
                 holder = request.liar,
                 by = agent.definition.name,
-                "an agent sent wrong bytes"
+                "an agent served corrupt data to a peer"
             );
             liar.complaints.insert(agent.id);
         }
@@ -123,11 +123,13 @@ impl Shares {
 impl Server {
     fn of(asker: Asker<'_>, request: &v1::ShareTreeRequest) -> Result<Self, Status> {
         let key = request.ticket_key[..].try_into();
-        let key = key.map_err(|_| Status::invalid_argument("`ticket_key` has not 32 bytes"))?;
+        let key =
+            key.map_err(|_| Status::invalid_argument("invalid `ticket_key`: expected 32 bytes"))?;
         let place =
             tls::authority(&request.endpoint).ok().filter(|it| it.len() <= ENDPOINT_BYTES_MAX);
-        let place =
-            place.ok_or_else(|| Status::invalid_argument("`endpoint` is not https://HOST:PORT"))?;
+        let place = place.ok_or_else(|| {
+            Status::invalid_argument("invalid `endpoint`: expected https://HOST:PORT")
+        })?;
         let anywhere = place.parse().ok().filter(|it: &SocketAddr| it.ip().is_unspecified());
         let seen = anywhere
             .zip(asker.address)

@@ -59,7 +59,7 @@ impl Signs {
             }
         }
         if let Err(error) = self.renew(origin, peers).await {
-            tracing::debug!(%error, "no sign is left in the object store");
+            tracing::debug!(%error, "cannot write this coordinator's marker to the object store");
         }
         let unsigned = std::mem::take(&mut self.unsigned);
         for (peer, (storage_id, sign)) in peers.signs() {
@@ -98,10 +98,15 @@ impl Signs {
         let is_tie = others.len() == here && others.iter().any(|id| is_well(**id));
         (is_outvoted || is_tie).then(|| {
             let others = Vec::from_iter(others.iter().map(ToString::to_string)).join(" and ");
-            let which = if is_tie { "nobody can tell which" } else { "one" };
+            let which = if is_tie {
+                "one of the two is a copy, but it is unclear which"
+            } else {
+                "one of the two is a copy"
+            };
             let why = format!(
-                "its object store is another than that of coordinator {others}, and lacks what is written there: \
-                 {which} is a copy, and all need the same --object-store"
+                "the coordinator's object store differs from that of coordinator {others} and \
+                 is missing data written there: {which}; all coordinators need the same \
+                 --object-store"
             );
             Apart { why, is_outvoted }
         })

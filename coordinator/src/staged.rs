@@ -26,7 +26,10 @@ pub(crate) async fn sweep(origin: Origin, replica: Replica) -> anyhow::Result<()
     while standing.wait_for(|standing| standing.leads).await.is_ok() {
         match origin.sweep_staged(&FOLDERS).await {
             Ok(removed) => tracing::info!(removed, "origin.swept"),
-            Err(error) => tracing::warn!(%error, "half-written files stay in the origin"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot remove partially written files from the object \
+                     store")
+            }
         }
         tokio::time::sleep(PERIOD).await;
     }

@@ -56,8 +56,9 @@ pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(
 pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> {
     let Ok(Some(new)) = successor(origin, cluster).await else { return Ok(()) };
     bail!(
-        "cluster {new} was restored from a backup, and has taken over from this one: let this coordinator join it \
-         with an empty --data-dir. If that was a mistake, stop that farm, and remove `{FOLDER}/{cluster}` in `{}`",
+        "cluster {new} was restored from a backup and has replaced this cluster: join this \
+         coordinator to it with an empty --data-dir. If the restore was a mistake, stop the \
+         restored farm and delete `{FOLDER}/{cluster}` in `{}`",
         origin.place()
     )
 }

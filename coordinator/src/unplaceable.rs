@@ -37,7 +37,7 @@ pub(crate) async fn run(
         let unplaceable = replica.view().unplaceable(JOBS_MAX);
         for (wait, jobs) in &unplaceable {
             if let Some(job) = jobs.iter().find(|job| !waiting.since.contains_key(*job)) {
-                tracing::warn!(%job, jobs = jobs.len(), %wait, "no known agent can run a job");
+                tracing::warn!(%job, jobs = jobs.len(), %wait, "no registered agent can run a job");
             }
         }
         let jobs = unplaceable.into_iter().flat_map(|(_, jobs)| jobs);
@@ -45,7 +45,7 @@ pub(crate) async fn run(
         for jobs in overdue.chunks(JOBS_PER_PROPOSAL_MAX) {
             // Whatever the answer, the next look at the queue sees what came of it.
             if let Err(error) = replica.propose(Proposal::GiveUp { jobs: jobs.to_vec() }).await {
-                tracing::warn!(%error, "jobs that nobody can run were not given up");
+                tracing::warn!(%error, "cannot fail jobs that no agent can run");
                 break;
             }
         }

@@ -48,7 +48,7 @@ pub(crate) async fn run(
             let level = upgrade.feature_level;
             match replica.propose(Proposal::SetFeatureLevel { level }).await {
                 Ok(_) => tracing::info!(level, "upgrade.committed"),
-                Err(error) => tracing::debug!(%error, "the upgrade is not committed yet"),
+                Err(error) => tracing::debug!(%error, "cannot commit the upgrade yet"),
             }
         }
         due_before = due;

@@ -26,8 +26,8 @@ const SILENT_PERIODS_MAX: u32 = 10;
 /// The replica stands still, so that nobody need wait for its end either.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the replica has stood still for {0:?}, so its disk hangs: this coordinator ends, and others \
-     go on; look after the disk and start it again"
+    "the Raft replica made no progress for {0:?} because the disk is not responding; this \
+     coordinator is stopping so that the others can continue: check the disk and restart it"
 )]
 pub(crate) struct Hangs(Duration);
 
@@ -53,7 +53,10 @@ pub(crate) async fn run(
         silent = if stands && !alone { silent + 1 } else { 0 };
         seen = rounds;
         if silent == SLOW_PERIODS {
-            tracing::warn!(silent, "the replica has stood still for seconds: its disk is slow");
+            tracing::warn!(
+                silent,
+                "the Raft replica has made no progress for several seconds: the disk is slow"
+            );
         }
         if silent >= SILENT_PERIODS_MAX && peers.others_go_on() {
             return Err(Hangs(PERIOD * silent).into());

@@ -12,5 +12,5 @@ pub(crate) fn named(name: &str) -> Result<TimeZone, String> {
         return Ok(TimeZone::UTC);
     }
     let known = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
-    known.ok_or_else(|| format!("`{name}` is no time zone: want a name like `Europe/Paris`"))
+    known.ok_or_else(|| format!("unknown time zone `{name}`: expected a name like `Europe/Paris`"))
 }

@@ -67,9 +67,12 @@ impl Hourly {
     pub(crate) fn new(config: &Config, seal_key: &[u8]) -> anyhow::Result<Option<Self>> {
         let Some(store) = config.backup_store.clone() else { return Ok(None) };
         let keys = config.recovery_key_file.as_deref().map(|file| key::seal(seal_key, file));
-        let keys = keys.transpose().context("use the recovery key")?.map(Bytes::from);
+        let keys = keys.transpose().context("cannot use the recovery key")?.map(Bytes::from);
         if keys.is_none() {
-            tracing::warn!("without --recovery-key-file no restored run can open its secrets");
+            tracing::warn!(
+                "--recovery-key-file is not set: runs restored from these backups cannot \
+                 decrypt their secrets"
+            );
         }
         Ok(Some(Self {
             store,
@@ -116,10 +119,10 @@ impl Hourly {
                 continue;
             }
             let done = timeout(WRITE_MAX, self.catch_up(&replica, leads)).await;
-            let done = done.context("the backup store takes too long").and_then(|done| done);
+            let done = done.context("timed out waiting for the backup store").and_then(|done| done);
             let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
             if !error.is_empty() {
-                tracing::warn!(error, "backups cannot be taken");
+                tracing::warn!(error, "cannot take a backup");
             }
             self.known.lock().error = error;
             tried = Some((Instant::now(), leads));
@@ -142,14 +145,14 @@ impl Hourly {
         if let Some(taken) = unfinished
             && let Err(error) = store.give_up(cluster, taken).await
         {
-            tracing::warn!(error = format!("{error:#}"), "half a backup cannot be removed");
+            tracing::warn!(error = format!("{error:#}"), "cannot remove an incomplete backup");
         }
         if !leads || !self.is_due() {
             return Ok(());
         }
         // Named first: it holds all that was acknowledged before its time.
         let taken = Utc::now().trunc_subsecs(0);
-        replica.read_barrier().await.context("learn whether the state is current")?;
+        replica.read_barrier().await.context("cannot confirm that the state is up to date")?;
         let (state, term) = (replica.view(), replica.standing().borrow().term);
         let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
         let (parts, packed) = mpsc::channel::<Bytes>(PARTS_MAX);
@@ -167,7 +170,7 @@ impl Hourly {
         tracing::info!(%taken, "backup.taken");
         // A bucket may forbid it, and have rules of its own.
         if let Err(error) = store.prune(cluster).await {
-            tracing::warn!(error = format!("{error:#}"), "old backups cannot be removed");
+            tracing::warn!(error = format!("{error:#}"), "cannot remove old backups");
         }
         Ok(())
     }

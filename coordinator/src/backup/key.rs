@@ -15,34 +15,44 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
 /// Seals `key` with the public key in this file. Blocks.
 pub(super) fn seal(key: &[u8], public_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = public_key_file.display();
-    let pem = std::fs::read(public_key_file).with_context(|| format!("read `{name}`"))?;
+    let pem = std::fs::read(public_key_file).with_context(|| format!("cannot read `{name}`"))?;
     ensure!(
         !String::from_utf8_lossy(&pem).contains("PRIVATE KEY"),
-        "`{name}` has a private key, which is to be kept elsewhere: name what `openssl pkey -pubout` \
-         makes of it"
+        "`{name}` contains a private key, which must be stored elsewhere: pass the public key \
+         from `openssl pkey -pubout` instead"
     );
     let public = SubjectPublicKeyInfoDer::from_pem_slice(&pem)
         .ok()
         .and_then(|der| PublicEncryptingKey::from_der(&der).ok())
         .and_then(|public| OaepPublicEncryptingKey::new(public).ok())
         .with_context(|| {
-            format!("`{name}` is no RSA key of 2048 to 8192 bits that says `BEGIN PUBLIC KEY`")
+            format!(
+                "invalid public key `{name}`: expected an RSA key of 2048 to 8192 bits that \
+                 starts with `BEGIN PUBLIC KEY`"
+            )
         })?;
     let mut sealed = vec![0; public.ciphertext_size()];
     let sealed = public.encrypt(&OAEP_SHA256_MGF1SHA256, key, &mut sealed, None);
-    Ok(sealed.map_err(|_| anyhow!("nothing can be sealed with `{name}`"))?.to_vec())
+    Ok(sealed.map_err(|_| anyhow!("cannot encrypt with the key in `{name}`"))?.to_vec())
 }
 
 /// Opens what [`seal`] made with the private key in this file. Blocks.
 pub(super) fn open(sealed: &[u8], private_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = private_key_file.display();
-    let pem = std::fs::read(private_key_file).with_context(|| format!("read `{name}`"))?;
+    let pem = std::fs::read(private_key_file).with_context(|| format!("cannot read `{name}`"))?;
     let private = PrivatePkcs8KeyDer::from_pem_slice(&pem)
         .ok()
         .and_then(|der| PrivateDecryptingKey::from_pkcs8(der.secret_pkcs8_der()).ok())
         .and_then(|private| OaepPrivateDecryptingKey::new(private).ok())
-        .with_context(|| format!("`{name}` is no RSA key that says `BEGIN PRIVATE KEY`"))?;
+        .with_context(|| {
+            format!(
+                "invalid private key `{name}`: expected an RSA key that starts with `BEGIN \
+                 PRIVATE KEY`"
+            )
+        })?;
     let mut key = vec![0; private.min_output_size()];
     let key = private.decrypt(&OAEP_SHA256_MGF1SHA256, sealed, &mut key, None);
-    Ok(key.map_err(|_| anyhow!("the backup was sealed for another key than `{name}`"))?.to_vec())
+    Ok(key
+        .map_err(|_| anyhow!("the backup was encrypted for a different key than `{name}`"))?
+        .to_vec())
 }

@@ -42,15 +42,18 @@ const LEVEL: i32 = 3;
 pub enum BackupError {
     #[error("cannot read the backup")]
     Io(#[from] io::Error),
-    #[error("the backup is damaged: {0}")]
+    #[error("the backup is corrupt: {0}")]
     Damaged(&'static str),
-    #[error("the backup is of format {0}, this version reads {FORMAT}")]
+    #[error("the backup has format {0}, but this version reads only format {FORMAT}")]
     Format(u32),
-    #[error("the backup is of feature level {level}, this version knows {known}: use a newer one")]
+    #[error(
+        "the backup is at feature level {level}, but this version supports only level {known}: \
+         use a newer version"
+    )]
     Level { level: u32, known: u32 },
-    #[error("the backup cannot be decoded")]
+    #[error("cannot decode the backup")]
     Decode(#[from] DecodeError),
-    #[error("the rows of the backup are no state")]
+    #[error("the backup does not contain a valid state")]
     State(#[from] steading_core::ImageError),
 }
 
@@ -137,11 +140,11 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     let mut source =
         Source { file: BufReader::new(File::open(path)?), digests: blake3::Hasher::new() };
     if source.take(MAGIC.len())? != MAGIC {
-        return Err(BackupError::Damaged("it does not begin as a backup does"));
+        return Err(BackupError::Damaged("the file does not start with a backup header"));
     }
-    let first = source.frame()?.ok_or(BackupError::Damaged("it is empty"))?;
+    let first = source.frame()?.ok_or(BackupError::Damaged("the file is empty"))?;
     let manifest: Manifest = serde_json::from_slice(&first)
-        .map_err(|_| BackupError::Damaged("its manifest is unreadable"))?;
+        .map_err(|_| BackupError::Damaged("the manifest is unreadable"))?;
     if manifest.format != FORMAT {
         return Err(BackupError::Format(manifest.format));
     }
@@ -156,7 +159,7 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     let state = State::from_rows(rows)?;
     check_level(state.feature_level())?;
     if Manifest::of(&state, String::new(), 0, false).chain != manifest.chain {
-        return Err(BackupError::Damaged("it holds another state than it says"));
+        return Err(BackupError::Damaged("the state does not match the checksum in the manifest"));
     }
     Ok((manifest, state))
 }
@@ -183,19 +186,23 @@ impl Source {
         if len == 0 {
             let nothing_follows = self.file.read(&mut [0])? == 0;
             let whole = nothing_follows && digest == self.digests.finalize().as_bytes();
-            return if whole { Ok(None) } else { Err(BackupError::Damaged("its end is wrong")) };
+            return if whole {
+                Ok(None)
+            } else {
+                Err(BackupError::Damaged("the end of the file is invalid"))
+            };
         }
         if len > FRAME_BYTES_MAX {
-            return Err(BackupError::Damaged("a part of it is too large"));
+            return Err(BackupError::Damaged("a chunk is too large"));
         }
         let packed = self.take(len)?;
         if digest != blake3::hash(&packed).as_bytes() {
-            return Err(BackupError::Damaged("a part of it has another digest"));
+            return Err(BackupError::Damaged("a chunk does not match its checksum"));
         }
         self.digests.update(digest);
         zstd::bulk::decompress(&packed, FRAME_BYTES_MAX)
             .map(Some)
-            .map_err(|_| BackupError::Damaged("a part of it cannot be unpacked"))
+            .map_err(|_| BackupError::Damaged("a chunk cannot be decompressed"))
     }
 
     fn take(&mut self, len: usize) -> Result<Vec<u8>, BackupError> {
@@ -203,7 +210,7 @@ impl Source {
         match self.file.read_exact(&mut bytes) {
             Ok(()) => Ok(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(BackupError::Damaged("it ends early"))
+                Err(BackupError::Damaged("the file is truncated"))
             }
             Err(error) => Err(error.into()),
         }

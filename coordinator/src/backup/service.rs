@@ -43,8 +43,8 @@ impl Backups for BackupsService {
             move || include_keys.then(|| std::fs::read(data_dir.join("seal.key"))).transpose();
         let key = blocking(read).await?;
         let key = key.map_err(|error| {
-            tracing::error!(%error, "the key for secrets cannot be read");
-            Status::internal("the key for secrets cannot be read: see the coordinator's log")
+            tracing::error!(%error, "cannot read the secrets encryption key");
+            Status::internal("cannot read the secrets encryption key: see the coordinator's log")
         })?;
         let (cluster_id, term) =
             (self.replica.cluster_id().to_owned(), self.replica.standing().borrow().term);

@@ -73,14 +73,17 @@ pub async fn fetch(
     if let Some(private_key_file) = private_key_file.map(Path::to_owned) {
         let sealed = store.0.object(&[FOLDER, &cluster, &file(taken, KEYS)]).await?;
         let sealed = sealed.with_context(|| {
-            format!("`{}` has no keys: it was taken without --recovery-key-file", fetched.name)
+            format!(
+                "backup `{}` contains no keys: it was taken without --recovery-key-file",
+                fetched.name
+            )
         })?;
         let keys = fetched.keys.insert(dir.join(KEYS)).clone();
         let open =
             move || anyhow::Ok(std::fs::write(keys, key::open(&sealed, &private_key_file)?)?);
         blocking(open).await??;
     }
-    let failed = || format!("write `{}`", fetched.file.display());
+    let failed = || format!("cannot write `{}`", fetched.file.display());
     let mut copy = tokio::fs::File::create(&fetched.file).await.with_context(failed)?;
     let mut parts = store.0.read_in_parts(&[FOLDER, &cluster, &file(taken, BACKUP)]).await?;
     while let Some(part) = parts.try_next().await? {
@@ -109,7 +112,7 @@ impl Store {
         let setting = setting.clone();
         let open = move || match &setting.directory {
             Some(dir) if !dir.is_dir() => {
-                bail!("the backup store `{}` is not there: mount or make it", dir.display())
+                bail!("backup store `{}` not found: mount or create the directory", dir.display())
             }
             _ => Ok(Self(setting.open()?)),
         };
@@ -152,7 +155,7 @@ impl Store {
         let keys_there = self.0.object(&[FOLDER, cluster, &file(taken, KEYS)]).await?;
         ensure!(
             hasher.finalize() == digest && keys_there == keys,
-            "`{}` gives other bytes back than were written as `{}`",
+            "the data read back from `{}` differs from what was written as backup `{}`",
             self.0.place(),
             name(cluster, taken)
         );
@@ -214,7 +217,7 @@ impl Store {
     async fn choose(&self, wanted: Option<&str>) -> anyhow::Result<(String, Taken)> {
         let place = self.0.place();
         if let Some((cluster, time)) = wanted.and_then(|wanted| wanted.split_once('/')) {
-            let wrong = || format!("`{place}` has no backup `{cluster}/{time}` that was checked");
+            let wrong = || format!("`{place}` has no complete backup `{cluster}/{time}`");
             let taken = parse(time).with_context(wrong)?;
             self.0.object(&[FOLDER, cluster, &file(taken, CHECKED)]).await?.with_context(wrong)?;
             return Ok((cluster.to_owned(), taken));
@@ -231,7 +234,8 @@ impl Store {
             found.sort_by_key(|(_, taken)| *taken);
             let names: Vec<_> = found.iter().map(|(of, taken)| name(of, *taken)).collect();
             bail!(
-                "`{place}` has backups of several clusters: name one. The newest of each:\n  {}",
+                "`{place}` has backups of several clusters: specify which one to use. The \
+                 newest backup of each cluster:\n  {}",
                 names.join("\n  ")
             );
         }
@@ -271,7 +275,7 @@ mod tests {
             let sent = send(&store, "a", taken).await;
             std::fs::write(dir.path().join("backups/a").join(file(taken, kind)), "rot").unwrap();
             let refused = store.check(sent).await.unwrap_err().to_string();
-            assert!(refused.contains("gives other bytes back"), "{refused}");
+            assert!(refused.contains("differs from what was written"), "{refused}");
             assert!(store.choose(Some(&name("a", taken))).await.is_err());
         }
         assert_eq!(store.newest("a").await.unwrap(), None);
@@ -310,9 +314,9 @@ mod tests {
         assert_eq!((fetched.name, fetched.later), (name("a", last), Some(name("a", future))));
         assert_eq!(store.choose(Some("b/20200101T000000Z")).await.unwrap().1, replaced);
         for (wanted, says) in [
-            (None, "several clusters: name one"),
+            (None, "several clusters: specify which one"),
             (Some("c"), "has no backup of cluster `c`"),
-            (Some("a/yesterday"), "has no backup `a/yesterday`"),
+            (Some("a/yesterday"), "has no complete backup `a/yesterday`"),
         ] {
             let refused = store.choose(wanted).await.unwrap_err().to_string();
             assert!(refused.contains(says), "{refused}");

@@ -60,7 +60,7 @@ fn a_backup_of_a_newer_level_is_refused_and_says_so() {
         std::fs::write(&path, packed(&manifest, &state)).unwrap();
         let refused = read(&path).unwrap_err().to_string();
         assert!(refused.contains(&format!("feature level {newer}")), "{refused}");
-        assert!(refused.contains("use a newer one"), "{refused}");
+        assert!(refused.contains("use a newer version"), "{refused}");
     }
 }
 

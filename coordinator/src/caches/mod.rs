@@ -101,7 +101,7 @@ impl Caches {
         check("key", &key)?;
         check("version", &version)?;
         if restore_keys.len() > RESTORE_KEYS_MAX {
-            let message = format!("more than {RESTORE_KEYS_MAX} keys to restore from");
+            let message = format!("too many restore keys: the limit is {RESTORE_KEYS_MAX}");
             return Err(Status::invalid_argument(message));
         }
         let gone =
@@ -132,7 +132,8 @@ impl Caches {
     pub(crate) async fn save(&self, scope: &Scope, entry: v1::CacheEntry) -> Result<bool, Status> {
         check("key", &entry.key)?;
         check("version", &entry.version)?;
-        let branch = scope.branches.first().ok_or_else(|| Status::internal("a run has no ref"))?;
+        let branch =
+            scope.branches.first().ok_or_else(|| Status::internal("the run has no ref"))?;
         let shelf = branch.shelf(&entry.version);
         let saved = |_| Saved { agent: scope.agent.clone(), run: scope.run, at_ms: now_ms() };
         let path = format!("{shelf}/{}{ENTRY}", place::of(&entry.key));
@@ -147,7 +148,10 @@ impl Caches {
             root: entry.root_digest,
         };
         if !self.is_there(scope.space, &kept).await? {
-            let message = format!("`{}` is not in the cache, so it cannot be kept", kept.content());
+            let message = format!(
+                "cannot save the cache entry: its content `{}` is not in the store",
+                kept.content()
+            );
             return Err(Status::failed_precondition(message));
         }
         let bytes = serde_json::to_vec(&kept).map_err(internal)?;
@@ -236,7 +240,7 @@ impl Caches {
         let now = since_epoch().as_secs();
         let mark = format!("{}{READ}", path.trim_end_matches(ENTRY));
         if let Err(error) = self.objects.put_object(&parts(&mark), now.to_string().into()).await {
-            tracing::debug!(%error, "it is not noted that a cache was read");
+            tracing::debug!(%error, "cannot update the last-used time of a cache entry");
         }
     }
 }
@@ -247,7 +251,10 @@ fn parts(path: &str) -> Vec<&str> {
 
 fn check(what: &str, text: &str) -> Result<(), Status> {
     if text.is_empty() || text.len() > TEXT_BYTES_MAX {
-        let message = format!("a {what} has {} bytes, want 1 to {TEXT_BYTES_MAX}", text.len());
+        let message = format!(
+            "invalid cache {what}: expected 1 to {TEXT_BYTES_MAX} bytes, found {}",
+            text.len()
+        );
         return Err(Status::invalid_argument(message));
     }
     Ok(())

@@ -95,7 +95,7 @@ pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> 
             Ok::<_, OriginError>(())
         };
         if let Err(error) = swept.await {
-            tracing::warn!(%error, "old caches of actions are not removed");
+            tracing::warn!(%error, "cannot remove old `actions/cache` entries");
             caches.swept.0.lock().saved.extend(saved);
         } else if is_due {
             all = Some(Instant::now());

@@ -53,7 +53,9 @@ impl HttpBody for Borrowed {
         match &mut slot.body {
             Some(body) => Pin::new(body).poll_frame(context),
             // Taken back: what still holds this attempt is on its way out.
-            None => Poll::Ready(Some(Err(Status::cancelled("the request goes elsewhere")))),
+            None => Poll::Ready(Some(Err(Status::cancelled(
+                "the request was redirected to another coordinator",
+            )))),
         }
     }
 
@@ -94,8 +96,8 @@ impl HttpBody for Until {
             Poll::Pending => (),
             Poll::Ready(Some(Err(error))) => {
                 self.end = None;
-                tracing::debug!(%error, "an answer of the leader broke off");
-                let lost = Status::unavailable("the leader was lost; try again");
+                tracing::debug!(%error, "the leader's response was interrupted");
+                let lost = Status::unavailable("lost the connection to the leader; try again");
                 return Poll::Ready(Some(Ok(trailers(lost))));
             }
             ready @ Poll::Ready(_) => return ready,

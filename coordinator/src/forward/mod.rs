@@ -82,7 +82,7 @@ impl Forward {
     async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Request<Body>> {
         let hopped = request.headers().contains_key(HOP);
         let Some(asked) = who_asked(&request) else {
-            return Ok(Status::unauthenticated("it is not known who asks").into_http());
+            return Ok(Status::unauthenticated("the request is not authenticated").into_http());
         };
         let (mut parts, mut body) = request.into_parts();
         let patience = tokio::time::Instant::now() + LEADER_WAIT;
@@ -146,7 +146,7 @@ impl Forward {
         tokio::pin!(ended);
         let response = tokio::select! {
             answered = answered => answered.map_err(|error| {
-                let message = format!("the leader does not answer: {error}; try again");
+                let message = format!("the leader is not responding: {error}; try again");
                 Status::unavailable(message)
             })?,
             status = &mut ended => return Err(status),
@@ -177,7 +177,7 @@ impl Forward {
         }
         let channel = self.dialler.channel_with(endpoint, windows).map_err(|error| {
             let error = anyhow::Error::from(error);
-            tracing::error!(endpoint, error = format!("{error:#}"), "the leader cannot be dialled");
+            tracing::error!(endpoint, error = format!("{error:#}"), "cannot connect to the leader");
             not_leader(Some(endpoint))
         })?;
         let known = self.leadership.endpoints();

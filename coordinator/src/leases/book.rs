@@ -162,7 +162,10 @@ impl LeaseBook {
     fn forgive_stall(&mut self, now: Duration) {
         let stood_still = self.looked.map(|looked| now.saturating_sub(looked));
         if let Some(stood_still) = stood_still.filter(|time| *time > STALL) {
-            tracing::warn!(?stood_still, "this coordinator stood still: leases begin anew");
+            tracing::warn!(
+                ?stood_still,
+                "this coordinator was stalled, resetting all lease deadlines"
+            );
             for lease in self.deadlines.keys().copied().collect::<Vec<_>>() {
                 self.set(lease, now + LEASE);
             }

@@ -54,7 +54,11 @@ pub(crate) async fn keep(peers: Arc<Peers>, origin: Origin) -> anyhow::Result<()
         if let Err(error) = done {
             if !std::mem::replace(&mut is_told, true) {
                 let error = format!("{:#}", anyhow::Error::from(error));
-                tracing::warn!(error, "coordinators with new addresses may not find each other");
+                tracing::warn!(
+                    error,
+                    "cannot exchange addresses through the object store: coordinators with new \
+                     addresses may not find each other"
+                );
             }
             tokio::time::sleep(FAILED_PAUSE).await;
         }

@@ -296,7 +296,7 @@ impl Link {
             let mut client = ReplicationClient::new(channel.clone());
             match timeout(bound, self.ping(me, &mut client, &place)).await {
                 Ok(answer) => answer.map(|()| channel),
-                Err(_) => Err(Status::deadline_exceeded("the attempt took too long")),
+                Err(_) => Err(Status::deadline_exceeded("the connection attempt timed out")),
             }
         };
         (attempt.await, place)
@@ -333,18 +333,18 @@ impl Link {
                 due.tick().await;
                 // Whoever starts next knows only the new address: if that is wrong, it is to show now.
                 if self.candidates().iter().all(|it| it.endpoint != place.endpoint) {
-                    return Status::unavailable("the peer has another address");
+                    return Status::unavailable("the peer's address changed");
                 }
                 match timeout(PING_MAX, self.ping(me, &mut client, place)).await {
                     Ok(Ok(())) => (),
                     Ok(Err(status)) => return status,
-                    Err(_) => return Status::deadline_exceeded("no answer to a ping"),
+                    Err(_) => return Status::deadline_exceeded("ping timed out"),
                 }
             }
         };
         tokio::select! {
             ended = sent => match ended {
-                Ok(_) => Status::unavailable("the peer ended the stream"),
+                Ok(_) => Status::unavailable("the peer closed the stream"),
                 Err(status) => status,
             },
             () = fill => Status::unavailable("the stream ended"),

@@ -195,7 +195,10 @@ impl Peers {
         }
         self.links.lock().values().for_each(|link| link.outbox.finish());
         if tokio::time::timeout(LAST_WORDS_MAX, self.tasks.wait()).await.is_err() {
-            tracing::warn!("not all of the others have heard why this replica stops");
+            tracing::warn!(
+                "could not notify all other coordinators that this coordinator is stopping \
+                 permanently"
+            );
         }
     }
 
@@ -280,9 +283,9 @@ impl Peers {
         match known {
             Some((known, at)) if known != incarnation && known != 0 && incarnation != 0 => {
                 Err(Status::already_exists(format!(
-                    "replica {replica} runs already, at `{at}`: one of the two data directories is a copy of \
-                     the other. To add or to move a coordinator, let a new one join on an \
-                     empty directory"
+                    "coordinator {replica} is already running at `{at}`, so one of the two data \
+                     directories is a copy. To add or move a coordinator, join a new \
+                     coordinator with an empty data directory"
                 )))
             }
             Some(_) | None => Ok(()),
@@ -303,7 +306,7 @@ impl Peers {
             return;
         }
         let Ok(bytes) = message.write_to_bytes() else {
-            tracing::error!(peer = message.to, "a message cannot be encoded");
+            tracing::error!(peer = message.to, "cannot encode a Raft message");
             return;
         };
         let has_entries = message.get_msg_type() == MessageType::MsgAppend;

@@ -19,7 +19,7 @@ pub(crate) fn note(data_dir: &Path, error: &anyhow::Error) {
     let Some(Second(why)) = error.downcast_ref() else { return };
     if let Err(error) = steading_base::replace_durably(&data_dir.join(FILE), why.as_bytes(), 0o666)
     {
-        tracing::error!(%error, "it cannot be written down that this directory is not to start again");
+        tracing::error!(%error, "cannot mark this data directory as a duplicate");
     }
 }
 
@@ -30,10 +30,11 @@ pub(crate) fn check(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(FILE);
     match std::fs::read_to_string(&path) {
         Ok(why) => bail!(
-            "this directory does not start again, for it was told: {why}. If this is the one that is to go on, remove `{}`",
+            "refusing to start because this data directory was found to be a duplicate: {why}. \
+             If this is the copy that should keep running, delete `{}`",
             path.display()
         ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error).with_context(|| format!("read `{}`", path.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot read `{}`", path.display())),
     }
 }

@@ -84,40 +84,44 @@ impl Peers {
         caller: Option<&str>,
         sender: Option<&v1::Sender>,
     ) -> Result<u64, Status> {
-        let sender = sender.ok_or_else(|| Status::invalid_argument("nobody says who calls"))?;
+        let sender = sender.ok_or_else(|| Status::invalid_argument("`sender` is missing"))?;
         if caller.is_some_and(|caller| caller != sender.from_storage_id) {
-            return Err(Status::permission_denied("the caller speaks for another replica"));
+            return Err(Status::permission_denied(
+                "the caller's certificate belongs to a different coordinator",
+            ));
         }
         let me = self.me();
         let refused = |why: &str| Err(Status::failed_precondition(why));
         if sender.cluster_id != me.cluster_id {
-            return refused("this replica is of another group");
+            return refused("the coordinators belong to different clusters");
         }
         let other_directory =
             !sender.to_storage_id.is_empty() && sender.to_storage_id != me.storage_id;
         if sender.to != me.id || other_directory {
-            return refused("this is another replica");
+            return refused("the request is addressed to a different coordinator");
         }
         if sender.from == me.id {
-            return refused("the caller has this replica's id");
+            return refused("the caller has the same id as this coordinator");
         }
         let state = self.replica.view();
         match state.replica(sender.from) {
             Some(row) if row.storage_id != sender.from_storage_id => {
-                return refused("the caller's id belongs to another directory");
+                return refused("the caller's id belongs to a different data directory");
             }
             // Until it is out of the configuration its vote may be needed.
             Some(row) if row.removed && !self.replica.membership().contains(sender.from) => {
-                return refused("the caller was removed from the group");
+                return refused("the caller was removed from the cluster");
             }
             Some(_) => (),
             None if state.replica_by_storage(&sender.from_storage_id).is_some() => {
-                return refused("the caller's directory has another id");
+                return refused("the caller's data directory is registered under a different id");
             }
             // This replica is new, or behind: what it does not know yet it must not refuse,
             // unless there are more of them than any group has.
             None if !self.may_link(sender.from) => {
-                return Err(Status::resource_exhausted("too many replicas that are not known"));
+                return Err(Status::resource_exhausted(
+                    "too many connections from unknown coordinators",
+                ));
             }
             None => (),
         }
@@ -131,10 +135,10 @@ impl Peers {
 
     fn hear(&self, from: u64, bytes: &[u8]) -> Result<(), Status> {
         let message = Message::parse_from_bytes(bytes)
-            .map_err(|_| Status::invalid_argument("a message cannot be decoded"))?;
+            .map_err(|_| Status::invalid_argument("cannot decode a Raft message"))?;
         if message.from != from || message.to != self.me().id {
             return Err(Status::permission_denied(
-                "a message is not from its sender to this replica",
+                "a Raft message has the wrong sender or recipient",
             ));
         }
         let leads =

@@ -78,12 +78,12 @@ async fn try_send(
     message: Message,
 ) -> Result<u64, Status> {
     let place = link.candidates().into_iter().next();
-    let place = place.ok_or_else(|| Status::unavailable("nobody knows where the peer is"))?;
+    let place = place.ok_or_else(|| Status::unavailable("the peer's address is unknown"))?;
     let channel = me.dialler.channel(&place.endpoint)?;
     let metadata = message.get_snapshot().get_metadata();
     let (index, term) = (metadata.index, metadata.term);
     let encoded = message.write_to_bytes();
-    let encoded = encoded.map_err(|_| Status::internal("a message cannot be encoded"))?;
+    let encoded = encoded.map_err(|_| Status::internal("cannot encode a Raft message"))?;
     let replica = replica.clone();
     let opened = blocking(move || {
         let file = replica.open_snapshot(index)?;
@@ -99,7 +99,9 @@ async fn try_send(
     let feed = async {
         feed(parts, manifest, file).await?;
         tokio::time::sleep(ANSWER_MAX).await;
-        Err(Status::deadline_exceeded("no answer to the last chunk"))
+        Err(Status::deadline_exceeded(
+            "timed out waiting for a response to the last snapshot chunk",
+        ))
     };
     tokio::select! {
         // The one who takes it knows best why it ended.
@@ -122,7 +124,11 @@ async fn feed(
             Ok(Ok(())) => (),
             // Its answer says why.
             Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(Status::deadline_exceeded("the peer takes no chunks")),
+            Err(_) => {
+                return Err(Status::deadline_exceeded(
+                    "timed out sending a snapshot chunk to the peer",
+                ));
+            }
         }
         let read = blocking(move || {
             let mut data = Vec::with_capacity(CHUNK_BYTES);
@@ -148,24 +154,24 @@ impl Peers {
         mut parts: Streaming<v1::SnapshotPart>,
     ) -> Result<(), Status> {
         let Some(Part::Manifest(manifest)) = next(&mut parts).await? else {
-            return Err(Status::invalid_argument("the manifest has to come first"));
+            return Err(Status::invalid_argument("the snapshot must start with a manifest"));
         };
         let from = self.check(caller, manifest.sender.as_ref())?;
         let message = Message::parse_from_bytes(&manifest.message)
-            .map_err(|_| Status::invalid_argument("the message cannot be decoded"))?;
+            .map_err(|_| Status::invalid_argument("cannot decode the snapshot's Raft message"))?;
         let fits = message.get_msg_type() == MessageType::MsgSnapshot
             && message.from == from
             && message.to == self.me().id
             && message.get_snapshot().get_metadata().index == manifest.index;
         if !fits {
-            return Err(Status::permission_denied("the message is not of this snapshot"));
+            return Err(Status::permission_denied("the Raft message does not match the snapshot"));
         }
         if manifest.bytes > SNAPSHOT_BYTES_MAX {
             return Err(Status::invalid_argument("the snapshot is too large"));
         }
         // One at a time: the second would be as old as the first, or newer than needed.
         let Ok(_turn) = self.receiving.try_lock() else {
-            return Err(Status::resource_exhausted("another snapshot is being taken in"));
+            return Err(Status::resource_exhausted("another snapshot is already being received"));
         };
         let replica = self.replica.clone();
         let mut incoming =
@@ -173,18 +179,20 @@ impl Peers {
         let (mut number, mut bytes) = (0, 0);
         while let Some(part) = next(&mut parts).await? {
             let Part::Chunk(chunk) = part else {
-                return Err(Status::invalid_argument("one manifest is enough"));
+                return Err(Status::invalid_argument("received a second snapshot manifest"));
             };
             bytes += chunk.data.len() as u64;
             // Empty ones would keep others waiting for ever.
             let fits = (1..=CHUNK_BYTES).contains(&chunk.data.len()) && bytes <= manifest.bytes;
             if chunk.number != number || !fits {
-                return Err(Status::invalid_argument("a chunk does not fit the manifest"));
+                return Err(Status::invalid_argument(
+                    "a snapshot chunk does not match the manifest",
+                ));
             }
             number += 1;
             incoming = blocking(move || {
                 if blake3::hash(&chunk.data).as_bytes()[..] != chunk.digest[..] {
-                    return Err(Status::data_loss("a chunk has another digest"));
+                    return Err(Status::data_loss("a snapshot chunk does not match its checksum"));
                 }
                 incoming.write_all(&chunk.data).map_err(internal)?;
                 Ok(incoming)
@@ -192,7 +200,7 @@ impl Peers {
             .await??;
         }
         if bytes != manifest.bytes {
-            return Err(Status::aborted("the snapshot ended early"));
+            return Err(Status::aborted("the snapshot is truncated"));
         }
         self.replica.install_snapshot(incoming, message).await.map_err(|error| {
             tracing::warn!(from, %error, "snapshot.refused");
@@ -204,6 +212,6 @@ impl Peers {
 async fn next(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, Status> {
     match timeout(STALL_MAX, parts.message()).await {
         Ok(part) => Ok(part?.and_then(|part| part.part)),
-        Err(_) => Err(Status::deadline_exceeded("no chunk came")),
+        Err(_) => Err(Status::deadline_exceeded("timed out waiting for a snapshot chunk")),
     }
 }

@@ -52,7 +52,10 @@ impl Clock {
         if new.wall_ms > expected.saturating_add(JUMP_MS) {
             let jumped = *self.jumped_ms.get_or_insert_with(|| {
                 let by_ms = new.wall_ms - expected;
-                tracing::warn!(by_ms, "the clock jumped ahead: not believed for ten seconds");
+                tracing::warn!(
+                    by_ms,
+                    "the system clock jumped forward, ignoring the jump for ten seconds"
+                );
                 new.boot_ms
             });
             if new.boot_ms.saturating_sub(jumped) < DOUBT_MS {

@@ -125,7 +125,8 @@ impl Replica {
             let dir = self.names.snapshots.clone();
             let check = move || snapshot::check(&RealFs, &snapshot::find(&RealFs, &dir, index)?);
             if let Ok(Err(error)) = blocking(check).await {
-                tracing::error!(index, %error, "the snapshot cannot be sent, it is made anew");
+                tracing::error!(index, %error, "cannot send a corrupt snapshot, creating a new \
+                     one");
                 self.insist(|| Order::SnapshotRotten(index)).await;
             }
         }

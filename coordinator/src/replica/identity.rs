@@ -37,15 +37,18 @@ pub fn is_member(data_dir: &Path) -> bool {
 pub enum IdentityError {
     #[error(transparent)]
     Io(#[from] FileError),
-    #[error("`{}` is used by another process; stop that one first", path.display())]
+    #[error("`{}` is in use by another process: stop that process first", path.display())]
     Locked { path: PathBuf },
-    #[error("`{}` cannot be read: put back a copy of the data directory", path.display())]
+    #[error("cannot parse `{}` (restore the data directory from a copy)", path.display())]
     Damaged {
         path: PathBuf,
         #[source]
         source: serde_json::Error,
     },
-    #[error("`{}` is of format {format}, this version reads {FORMAT}", path.display())]
+    #[error(
+        "`{}` has format {format}, but this version reads only format {FORMAT}",
+        path.display()
+    )]
     Format { path: PathBuf, format: u32 },
 }
 

@@ -35,21 +35,21 @@ pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 /// Why the image is of no use. Never a reason not to start.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    #[error("the store of the image failed: {0}")]
+    #[error("state image storage error: {0}")]
     Store(String),
-    #[error("a row of the image is damaged")]
+    #[error("a row of the state image is corrupt")]
     RowDamaged,
-    #[error("rows of the image are missing, or are too many")]
+    #[error("the state image has missing or extra rows")]
     RowsDiffer,
-    #[error("the image has rows, but none that says what they are")]
+    #[error("the state image has no metadata row")]
     NoMeta,
-    #[error("a row of the image has {0} bytes, at most {ROW_BYTES_MAX} are kept")]
+    #[error("a row of the state image is too large: {0} bytes, the limit is {ROW_BYTES_MAX}")]
     RowTooLarge(usize),
-    #[error("the image cannot be decoded")]
+    #[error("cannot decode the state image")]
     Decode(#[from] DecodeError),
-    #[error("the rows of the image are no state")]
+    #[error("the state image does not contain a valid state")]
     State(#[from] steading_core::ImageError),
-    #[error("the image holds another state than it says")]
+    #[error("the state image does not match its checksum")]
     ChainDiffers,
 }
 

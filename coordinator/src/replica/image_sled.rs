@@ -65,7 +65,10 @@ impl SledStore {
             match open(&store.dir) {
                 Ok(open) => store.open = Some(open),
                 Err(error) => {
-                    tracing::warn!(dir = %store.dir.display(), %error, "image cannot be opened, it is set aside");
+                    tracing::warn!(
+                        dir = %store.dir.display(), %error,
+                        "cannot open the state image, moving it aside"
+                    );
                     store.set_aside()?;
                 }
             }
@@ -103,7 +106,9 @@ impl ImageStore for SledStore {
             Some(open) => open,
             // It could not be set aside, and old rows must not get between new ones.
             None if self.dir.exists() => {
-                return Err(ImageError::Store("an image that failed is in the way".into()));
+                return Err(ImageError::Store(
+                    "a failed state image could not be moved aside".into(),
+                ));
             }
             none => none.insert(open(&self.dir)?),
         };
@@ -137,7 +142,7 @@ fn remove_beyond(aside: &Path) {
     if let Some(old) = number.checked_sub(SET_ASIDE_MAX)
         && let Err(error) = if_there(std::fs::remove_dir_all(aside.with_extension(old.to_string())))
     {
-        tracing::warn!(%error, "cannot remove an image that was set aside");
+        tracing::warn!(%error, "cannot remove an old state image");
     }
 }
 
@@ -170,6 +175,6 @@ fn open(dir: &Path) -> Result<Open, ImageError> {
 /// A store that panicked is set aside, so that nobody meets what it left half done.
 fn guard<T>(run: impl FnOnce() -> sled::Result<T>) -> Result<T, ImageError> {
     std::panic::catch_unwind(AssertUnwindSafe(run))
-        .map_err(|_| ImageError::Store("sled gave up".into()))?
+        .map_err(|_| ImageError::Store("sled panicked".into()))?
         .map_err(|error| ImageError::Store(error.to_string()))
 }

@@ -74,13 +74,15 @@ impl Keeper {
             Job::Snapshot { header, state } => self.snapshot(header, &state),
             Job::Adopt(at) => {
                 if let Err(error) = snapshot::adopt(&*self.vfs, &self.snapshots, at) {
-                    tracing::error!(%error, "a received snapshot counts only after the next start");
+                    tracing::error!(%error, "cannot activate a received snapshot until the next \
+                         restart");
                 }
                 Kept::Removed
             }
             Job::Remove(paths) => {
                 if let Err(error) = wal::remove_segments(&*self.vfs, &paths) {
-                    tracing::warn!(%error, "old log segments stay until the next snapshot");
+                    tracing::warn!(%error, "cannot remove old Raft log segments, will retry \
+                         after the next snapshot");
                 }
                 Kept::Removed
             }
@@ -98,9 +100,10 @@ impl Keeper {
         match written {
             Ok(()) => true,
             Err(error) => {
-                tracing::error!(%error, "checkpoint failed, the image is set aside and made again");
+                tracing::error!(%error, "checkpoint failed, moving the state image aside and \
+                     rebuilding it");
                 if let Err(error) = self.image.set_aside() {
-                    tracing::error!(%error, "image cannot be set aside");
+                    tracing::error!(%error, "cannot move the state image aside");
                 }
                 false
             }
@@ -111,7 +114,7 @@ impl Keeper {
         match self.try_snapshot(&header, state) {
             Ok(covered) => Kept::Snapshot { made: Some(header), covered },
             Err(error) => {
-                tracing::error!(%error, "snapshot failed, the log is kept");
+                tracing::error!(%error, "snapshot failed, so the Raft log is not truncated");
                 Kept::Snapshot { made: None, covered: None }
             }
         }

@@ -148,21 +148,21 @@ pub enum ProposeError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// Not accepted here, and nothing happened.
-    #[error("this replica is not the leader")]
+    #[error("this coordinator is not the leader")]
     NotLeader,
     /// Nothing happened; worth another try.
-    #[error("too many proposals are under way")]
+    #[error("the coordinator has too many pending changes")]
     Busy,
-    #[error("the proposal has {0} bytes, at most {PROPOSAL_BYTES_MAX} are allowed")]
+    #[error("the change is too large: {0} bytes, the limit is {PROPOSAL_BYTES_MAX}")]
     TooLarge(usize),
     /// Nothing happened.
-    #[error("the replica has stopped")]
+    #[error("the coordinator has stopped")]
     Stopped,
     /// A change of the members that cannot be. Nothing happened.
-    #[error("the members cannot be changed like this: {0}")]
+    #[error("invalid cluster membership change: {0}")]
     Membership(String),
     /// It may have been accepted or not: try again with the same request id.
-    #[error("the replica stopped or lost its leadership before the outcome was known")]
+    #[error("the coordinator stopped or lost leadership before the outcome was known")]
     Unknown,
 }
 

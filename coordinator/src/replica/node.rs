@@ -57,47 +57,53 @@ pub(crate) type Waiter = oneshot::Sender<Result<Vec<Effect>, ProposeError>>;
 /// Why a replica stops. None of it can be survived: what is on the disk is all that is certain.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    #[error("the log failed, so the replica stops; what was acknowledged is safe")]
+    #[error("the replica is stopping after a Raft log error (acknowledged writes are safe)")]
     Wal(#[from] WalError),
-    #[error("raft refuses to go on")]
+    #[error("fatal Raft error")]
     Raft(#[from] raft::Error),
     #[error(
-        "entry {index} of the log holds what this version does not know: start the version that wrote it, or a later one"
+        "Raft log entry {index} is not supported by this version: start the version that wrote \
+         it, or a later one"
     )]
     Entry {
         index: u64,
         #[source]
         source: DecodeError,
     },
-    #[error("the thread of the replica panicked")]
+    #[error("the replica thread panicked")]
     Panicked,
     /// Without them the log would grow until the disk is full.
-    #[error("the thread that writes the replica's image and snapshots panicked; start it again")]
+    #[error(
+        "the thread that writes the state image and snapshots panicked: restart the coordinator"
+    )]
     NobodyKeeps,
     #[error(
-        "{what}: its disk lost what it had acknowledged, or cannot be told from one that did. It never goes on. While \
-         others lead, let it join again with an empty directory and a new token, then remove this replica from the group. If so many \
-         have stopped that nobody leads, see the runbook `lost-quorum`"
+        "{what}: this coordinator's disk has lost acknowledged writes, or that cannot be ruled \
+         out, so the coordinator has stopped permanently. If the cluster has a leader, rejoin \
+         with an empty data directory and a new join token, then remove the old coordinator \
+         from the cluster. If the cluster has no leader, see ops/runbooks/lost-quorum.md"
     )]
     Forgot { what: String },
     #[error(
-        "replica {leader}, which leads, has another entry {index} than the one that was committed: the group lost what it \
-         had acknowledged, and this replica may be the only one that has it. It never goes on, and leaves its directory \
-         as it is. Keep a copy of that, and see the runbook `old-disk`"
+        "the leader, coordinator {leader}, has a different entry {index} than the committed \
+         entry: the cluster has lost acknowledged writes, and this coordinator may have the \
+         only copy. It has stopped permanently and left its data directory unchanged. Keep a \
+         copy of that directory, and see ops/runbooks/old-disk.md"
     )]
     Lost { leader: u64, index: u64 },
     #[error(
-        "this replica's state and the leader's differ at entry {index}. It stops, and leaves its directory as it is. \
-         Keep a copy of that for a report. Where the other replicas go on, remove this one from the group and let it \
-         join again with an empty directory; where most have stopped, see the runbook `lost-quorum`"
+        "this coordinator's state diverged from the leader's at entry {index}. It has stopped \
+         and left its data directory unchanged: keep a copy for a bug report. If the other \
+         coordinators are running, remove this coordinator from the cluster and rejoin with an \
+         empty data directory. If most of them have stopped, see ops/runbooks/lost-quorum.md"
     )]
     Diverged { index: u64 },
     #[error(
-        "the group is at feature level {level}, and this version knows no later one than {known}: start the version \
-         that ran here before, or a later one"
+        "the cluster is at feature level {level}, but this version supports only level {known}: \
+         start the version that ran here before, or a later one"
     )]
     Level { level: u32, known: u32 },
-    #[error("raft wants snapshot {index}, which was not received")]
+    #[error("Raft requires snapshot {index}, which was not received")]
     NotReceived { index: u64 },
 }
 
@@ -479,12 +485,12 @@ pub(super) fn decode_wave(
 ) -> Result<(Timestamp, Vec<Proposal>), DecodeError> {
     let mut reader = Reader::new(data);
     if u64::decode(&mut reader)? != WAVE_FORMAT {
-        return Err(DecodeError::Invalid("format of an entry"));
+        return Err(DecodeError::Invalid("log entry format"));
     }
     let now = Timestamp::decode(&mut reader)?;
     let proposals: Vec<Proposal> = Vec::decode(&mut reader)?;
     if proposals.iter().any(|proposal| proposal.feature_level() > known) {
-        return Err(DecodeError::Invalid("feature level of a proposal"));
+        return Err(DecodeError::Invalid("proposal feature level"));
     }
     if reader.is_empty() { Ok((now, proposals)) } else { Err(DecodeError::Trailing(1)) }
 }

@@ -36,48 +36,49 @@ pub enum StartError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Replica(#[from] ReplicaError),
-    #[error("cannot use `{}`", path.display())]
+    #[error("cannot access `{}`", path.display())]
     Io {
         path: PathBuf,
         #[source]
         source: std::io::Error,
     },
-    #[error("no image can be kept in `{}`", path.display())]
+    #[error("cannot store the state image in `{}`", path.display())]
     Image {
         path: PathBuf,
         #[source]
         source: super::image::ImageError,
     },
     #[error(
-        "the log ends at entry {last}, but the {what} holds entry {held}: entries that were acknowledged are gone. \
-         Nothing was changed. Put back a copy of the whole data directory"
+        "the Raft log ends at entry {last}, but the {what} contains entry {held}, so \
+         acknowledged entries are missing. Nothing was changed. Restore the whole data \
+         directory from a copy"
     )]
     LogBehind { what: &'static str, held: u64, last: u64 },
     #[error(
-        "the log begins behind entry {base}, and neither the image nor any snapshot reaches that far. \
-         Nothing was changed. Put back a copy of the whole data directory"
+        "the Raft log starts after entry {base}, but neither the state image nor any snapshot \
+         reaches that entry. Nothing was changed. Restore the whole data directory from a copy"
     )]
     NothingToStartFrom { base: u64 },
     #[error(
-        "`{}` has a log but no `node.json`, so whose it is cannot be told. \
-         Put the file back, or remove the directory to begin anew",
+        "`{}` has a Raft log but no `node.json` to identify the coordinator. Restore the file, \
+         or delete the directory to start over",
         dir.display()
     )]
     NoIdentity { dir: PathBuf },
     #[error(
-        "`{}` is another replica's, and a replica never takes the place of another. \
-         Use an empty directory: it joins as a new replica",
+        "`{}` belongs to a different coordinator and cannot be reused. Use an empty directory \
+         to join as a new coordinator",
         dir.display()
     )]
     AnotherReplica { dir: PathBuf },
-    #[error("this replica has stopped for good, and does not start again: {why}")]
+    #[error("this coordinator has stopped permanently and cannot be restarted: {why}")]
     Condemned { why: String },
-    #[error("the state cannot be that of a new group")]
+    #[error("cannot create a new cluster from this state")]
     Unfit {
         #[source]
         why: steading_core::Rejection,
     },
-    #[error("the system has no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     Random,
 }
 
@@ -155,11 +156,13 @@ fn remember(recall: Recall) -> Memory {
     let (others, copied) = recall.load();
     if copied {
         tracing::warn!(
-            "the replica's directory is a copy that was put back: it may lack what was acknowledged since"
+            "the data directory was restored from a copy and may be missing writes that were \
+             acknowledged later"
         );
     }
     if let Err(error) = recall.keep(&others, copied) {
-        tracing::warn!(%error, "a copy of this directory could not be told from it");
+        tracing::warn!(%error, "cannot update the file used to detect restored copies of the \
+             data directory");
     }
     Memory::new(recall, others, copied)
 }
@@ -230,9 +233,10 @@ pub(super) fn read_image(
         Ok(Some(loaded)) => loaded,
         Ok(None) => return Ok(None),
         Err(error) => {
-            tracing::warn!(%error, "image is damaged: it is set aside and made again from snapshot and log");
+            tracing::warn!(%error, "the state image is corrupt, moving it aside and rebuilding \
+                 it from the snapshot and Raft log");
             if let Err(error) = image.set_aside() {
-                tracing::error!(%error, "image cannot be set aside");
+                tracing::error!(%error, "cannot move the state image aside");
             }
             return Ok(None);
         }
@@ -258,7 +262,10 @@ pub(super) fn read_snapshot(
                 }
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "snapshot is damaged, an older one is tried");
+                tracing::warn!(
+                    path = %path.display(), %error,
+                    "snapshot is corrupt, trying an older one"
+                );
             }
         }
     }

@@ -63,12 +63,19 @@ impl Recall {
             // A new directory, or one of a version that knew of no such file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Default::default(),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "taken for a copy, for it cannot be read");
+                tracing::warn!(
+                    path = %path.display(), %error,
+                    "cannot read this file, assuming that the data directory was restored from \
+                     a copy"
+                );
                 return (Others::new(), true);
             }
         };
         let Ok(row) = serde_json::from_slice::<Row>(&bytes) else {
-            tracing::warn!(path = %path.display(), "taken for a copy, for it is damaged");
+            tracing::warn!(
+                path = %path.display(),
+                "this file is corrupt, assuming that the data directory was restored from a copy"
+            );
             return (Others::new(), true);
         };
         let moved = row.born.is_some() && row.born != self.vfs.born(&path);
@@ -129,7 +136,7 @@ impl Remembered {
     /// Writes it down. What is older than it says less, and nothing wrong.
     pub(crate) fn keep(&self) {
         if let Err(error) = self.recall.keep(&self.others, self.copied) {
-            tracing::warn!(%error, "what others had is not written down");
+            tracing::warn!(%error, "cannot save the log positions of the other coordinators");
         }
     }
 }

@@ -32,13 +32,13 @@ const LEVEL: i32 = 1;
 pub enum SnapshotError {
     #[error(transparent)]
     Io(#[from] FileError),
-    #[error("snapshot is damaged: {0}")]
+    #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
-    #[error("snapshot cannot be decoded")]
+    #[error("cannot decode the snapshot")]
     Decode(#[from] DecodeError),
-    #[error("the rows of the snapshot are no state")]
+    #[error("the snapshot does not contain a valid state")]
     State(#[from] steading_core::ImageError),
-    #[error("a chunk of the snapshot has {0} bytes, at most {CHUNK_BYTES_MAX} are allowed")]
+    #[error("a snapshot chunk is too large: {0} bytes, the limit is {CHUNK_BYTES_MAX}")]
     ChunkTooLarge(usize),
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn load(vfs: &dyn Vfs, path: &Path) -> Result<(Header, State), Snapsh
     })?;
     let state = State::from_rows(rows)?;
     if state.chain() != header.chain {
-        return Err(SnapshotError::Damaged("it holds another state than it says"));
+        return Err(SnapshotError::Damaged("the state does not match the checksum in the header"));
     }
     Ok((header, state))
 }
@@ -141,7 +141,7 @@ pub(crate) fn stage(
     forget_cache(vfs, incoming)?;
     let (header, state) = load(vfs, incoming)?;
     if header.at != at {
-        return Err(SnapshotError::Damaged("it is of another index than announced"));
+        return Err(SnapshotError::Damaged("its index differs from the announced index"));
     }
     vfs.rename(incoming, &staged_path(dir, at)).map_err(io_error("rename", incoming))?;
     vfs.sync_dir(dir).map_err(io_error("sync", dir))?;
@@ -218,11 +218,17 @@ pub(crate) fn prune(
                 }
                 // It may be whole, and may be read the next time.
                 Err(error @ SnapshotError::Io(_)) => {
-                    tracing::warn!(path = %path.display(), %error, "a snapshot is not relied on");
+                    tracing::warn!(
+                        path = %path.display(), %error,
+                        "cannot read a snapshot, skipping it"
+                    );
                     continue;
                 }
                 Err(error) => {
-                    tracing::error!(path = %path.display(), %error, "snapshot rotted, it is removed");
+                    tracing::error!(
+                        path = %path.display(), %error,
+                        "snapshot is corrupt, removing it"
+                    );
                 }
             }
         }
@@ -254,7 +260,7 @@ fn verify(vfs: &dyn Vfs, path: &Path, header: &Header, state: &State) -> Result<
         rows.next().is_some_and(|(want_key, want)| want_key == key && want == value)
     })?;
     if found != *header || rows.next().is_some() {
-        return Err(SnapshotError::Damaged("it reads back as another state"));
+        return Err(SnapshotError::Damaged("the state read back differs from the state written"));
     }
     Ok(())
 }
@@ -274,9 +280,9 @@ fn read(
     let file = vfs.open(path).map_err(io_error("open", path))?;
     let mut source = Source { file: &*file, path, at: 0, digests: blake3::Hasher::new() };
     if source.take(MAGIC.len())? != MAGIC {
-        return Err(SnapshotError::Damaged("it is of another format"));
+        return Err(SnapshotError::Damaged("the file has an unknown format"));
     }
-    let first = source.chunk()?.ok_or(SnapshotError::Damaged("it is empty"))?;
+    let first = source.chunk()?.ok_or(SnapshotError::Damaged("the file is empty"))?;
     let header = Header::from_bytes(&first)?;
     while let Some(chunk) = source.chunk()? {
         let mut reader = Reader::new(&chunk);
@@ -284,7 +290,9 @@ fn read(
             let key = reader.bytes()?;
             let value = reader.bytes()?;
             if !each(key, value) {
-                return Err(SnapshotError::Damaged("it reads back as another state"));
+                return Err(SnapshotError::Damaged(
+                    "the state read back differs from the state written",
+                ));
             }
         }
     }
@@ -352,26 +360,30 @@ impl Source<'_> {
         if len == 0 {
             let size = self.file.size().map_err(io_error("read", self.path))?;
             let whole = digest == self.digests.finalize().as_bytes() && size == self.at;
-            return if whole { Ok(None) } else { Err(SnapshotError::Damaged("its end is wrong")) };
+            return if whole {
+                Ok(None)
+            } else {
+                Err(SnapshotError::Damaged("the end of the file is invalid"))
+            };
         }
         if len > CHUNK_BYTES_MAX {
             return Err(SnapshotError::ChunkTooLarge(len));
         }
         let packed = self.take(len)?;
         if digest != blake3::hash(&packed).as_bytes() {
-            return Err(SnapshotError::Damaged("a chunk has another digest"));
+            return Err(SnapshotError::Damaged("a chunk does not match its checksum"));
         }
         self.digests.update(digest);
         zstd::bulk::decompress(&packed, CHUNK_BYTES_MAX)
             .map(Some)
-            .map_err(|_| SnapshotError::Damaged("a chunk cannot be unpacked"))
+            .map_err(|_| SnapshotError::Damaged("a chunk cannot be decompressed"))
     }
 
     fn take(&mut self, len: usize) -> Result<Vec<u8>, SnapshotError> {
         let mut bytes = vec![0; len];
         let read = self.file.read_at(self.at, &mut bytes).map_err(io_error("read", self.path))?;
         if read < len {
-            return Err(SnapshotError::Damaged("it ends early"));
+            return Err(SnapshotError::Damaged("the file is truncated"));
         }
         self.at += len as u64;
         Ok(bytes)

@@ -166,7 +166,7 @@ async fn an_older_version_does_not_go_on_from_a_later_level() {
         }
         Err(error) => error.to_string(),
     };
-    assert!(why.contains(&format!("the group is at feature level {NEXT_LEVEL}")), "{why}");
+    assert!(why.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{why}");
 }
 
 /// The version that was tried and taken back may have hashed other bytes: what its chain

@@ -128,7 +128,7 @@ impl Thread {
     pub(crate) fn run(mut self) -> Result<(), ReplicaError> {
         let outcome = self.serve();
         if let Err(error) = &outcome {
-            tracing::error!(error = %in_one_line(error), "replica stops");
+            tracing::error!(error = %in_one_line(error), "the Raft replica is stopping");
         }
         // In this order: the keeper may wait for room in the queue of inputs.
         self.jobs = None;
@@ -367,7 +367,9 @@ impl Thread {
             Ok(()) => Ok(()),
             Err(TrySendError::Disconnected(_)) => Err(ReplicaError::NobodyKeeps),
             Err(TrySendError::Full(_)) => {
-                tracing::error!("the image and snapshots are not kept up, the log will grow");
+                tracing::error!(
+                    "checkpoints and snapshots are falling behind, so the Raft log will grow"
+                );
                 Ok(())
             }
         }

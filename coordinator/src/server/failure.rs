@@ -28,7 +28,7 @@ impl Failure {
 
     /// The first failure; who asks later gets its words.
     pub(super) fn take(&self) -> anyhow::Error {
-        self.take_or("a part of the coordinator failed")
+        self.take_or("a coordinator component failed")
     }
 
     /// The same; `otherwise` where nothing has failed.

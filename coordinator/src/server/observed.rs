@@ -98,8 +98,12 @@ impl Coordinator {
         let current = tokio::time::timeout(STATUS_MAX, replica.read_barrier_anywhere()).await;
         match current {
             Ok(Ok(())) => (),
-            Ok(Err(error)) => return Err(format!("it does not follow a leader: {error}")),
-            Err(_) => return Err("it is not up to date, or its disk is slow".to_owned()),
+            Ok(Err(error)) => {
+                return Err(format!("the coordinator is not connected to a leader: {error}"));
+            }
+            Err(_) => {
+                return Err("the coordinator is still catching up, or its disk is slow".to_owned());
+            }
         }
         // Else the next one might be stopped before this one counts.
         let state = replica.view();
@@ -110,7 +114,7 @@ impl Coordinator {
             row.id != replica.id() && Some(&row.endpoint) == place && counts(row.id, row.removed)
         });
         if let Some(old) = old {
-            return Err(format!("it has yet to take the place of coordinator {}", old.id));
+            return Err(format!("the coordinator has not yet replaced coordinator {}", old.id));
         }
         self.parts.peers.as_ref().map_or(Ok(()), |peers| peers.is_with_most())?;
         origin::is_usable(self.parts.documents.front(), replica.cluster_id()).await

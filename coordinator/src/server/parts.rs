@@ -96,7 +96,7 @@ impl Parts {
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
         let named = Box::new(move || needed::in_own_store(&replica, &documents, bytes_max));
         let bounded = blocking(move || store.bound(bytes_max, named));
-        bounded.await.context("bound the store")
+        bounded.await.context("cannot apply the store's size limit")
     }
 }
 
@@ -115,18 +115,20 @@ pub(super) fn open(
     // Of an origin nothing goes before it is known what must stay.
     let bytes_max = if durable { u64::MAX } else { disk.bound_of_store(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
-    let store = Store::open(&dir.join("cas"), options).context("open the store")?;
+    let store = Store::open(&dir.join("cas"), options).context("cannot open the blob store")?;
     // A copy makes room by itself, and what is read passes through it.
     store.leave_free(if durable { disk.left_by_blobs() } else { 0 });
-    let actions = ActionCache::open(&store).context("open the action cache")?;
+    let actions = ActionCache::open(&store).context("cannot open the action cache")?;
     // Mostly there is none.
     let _ = agent.send(store.clone());
     let front = Front::new(store, actions.clone(), origin);
-    let pins = Pins::open(&front, dir).context("open the pins of actions")?;
+    let pins = Pins::open(&front, dir).context("cannot open the store of pinned action commits")?;
     let caches = Caches::new(pins.objects(), front.clone());
-    let sealer = Sealer::open(&dir.join("seal.key")).context("open the key for secrets")?;
+    let sealer =
+        Sealer::open(&dir.join("seal.key")).context("cannot load the secrets encryption key")?;
     let backups = Hourly::new(config, sealer.key())?;
-    let logs = Arc::new(Logs::open(&dir.join("logs")).context("open the logs")?);
+    let logs =
+        Arc::new(Logs::open(&dir.join("logs")).context("cannot open the job log directory")?);
     let of_its_kind = if config.alone.is_some() { Options::embedded } else { Options::server };
     let options = Options {
         segment_bytes: config.segment_bytes,
@@ -135,7 +137,7 @@ pub(super) fn open(
         ..of_its_kind(dir.join("replica"))
     };
     let Started { replica, thread, notices, outbound } =
-        Replica::start(options).context("start the replica")?;
+        Replica::start(options).context("cannot start the Raft replica")?;
     let secured = Secured::default();
     let peers = me(config, &replica, &secured).map(|me| Arc::new(Peers::new(me, replica.clone())));
     let farm = Farm {
@@ -219,7 +221,8 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
             .is_ok_and(|own| !own.knows(token.pin))
     {
         tracing::warn!(
-            "the token is not used, and none of this directory's farm has made it: to join another farm, start on an empty directory"
+            "ignoring the join token: it was not issued by the farm that this data directory \
+             belongs to. To join another farm, start with an empty data directory"
         );
     }
     if !config.discover && (is_member || config.join.is_empty()) {
@@ -233,14 +236,15 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
         && !directory.is_dir()
     {
         bail!(
-            "the object store `{}` is not there: mount it, or make that folder where all coordinators see it",
+            "object store `{}` not found: mount it, or create the directory where all \
+             coordinators can access it",
             directory.display()
         );
     }
     let origin = match config.object_store.clone() {
         Some(setting) => {
             let opened = blocking(move || setting.open()).await;
-            Some(opened.context("open the origin")??)
+            Some(opened.context("cannot open the object store")??)
         }
         None => None,
     };
@@ -264,7 +268,8 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
         };
     }
     bail!(
-        "`{}` names ever new coordinators, and none answers: can they be reached from here?",
+        "the coordinators listed in `{}` keep changing and none responds: check that they are \
+         reachable from this machine",
         store.place()
     )
 }
@@ -272,18 +277,24 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
 /// Asks those of `config.join` for a certificate, and for a place among them.
 async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joined> {
     let Some(advertise) = &config.advertise else {
-        bail!("`join` wants `advertise`: the others have to reach this coordinator");
+        bail!(
+            "`join` requires `advertise`, so that the other coordinators can reach this coordinator"
+        );
     };
-    let identity = match &config.join_token {
-        Some(token) => {
-            let token = token.parse().context("read the join token")?;
-            let dir = &config.data_dir;
-            let storage_id = join::storage_id(dir).context("name the data directory")?;
-            let joined = join_cluster(dir, &storage_id, &config.join, &token).await;
-            Some(joined.with_context(|| format!("join the farm at {}", config.join.join(", ")))?)
-        }
-        None => None,
-    };
+    let identity =
+        match &config.join_token {
+            Some(token) => {
+                let token = token.parse().context("invalid join token")?;
+                let dir = &config.data_dir;
+                let storage_id =
+                    join::storage_id(dir).context("cannot assign an id to the data directory")?;
+                let joined = join_cluster(dir, &storage_id, &config.join, &token).await;
+                Some(joined.with_context(|| {
+                    format!("cannot join the farm at {}", config.join.join(", "))
+                })?)
+            }
+            None => None,
+        };
     let dialler = Dialler { secured: Secured::default(), identity };
     join::join(config, advertise, &dialler, origin).await.context("join")
 }

@@ -188,7 +188,7 @@ impl Coordinator {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(steading_proto::FILE_DESCRIPTOR_SET)
                 .build_v1()
-                .context("build the reflection service")
+                .context("cannot build the gRPC reflection service")
         });
         let insights = InsightsServer::new(InsightsService {
             runs: pipelines.clone(),

@@ -195,7 +195,8 @@ impl Node {
                 // Raft would panic.
                 if commit > last {
                     let what = format!(
-                        "replica {leader}, which leads, knows that this one had entry {commit}, but its log ends at entry {last}"
+                        "the leader, coordinator {leader}, reports that this coordinator had \
+                         entry {commit}, but the local log ends at entry {last}"
                     );
                     self.failed = Some(ReplicaError::Forgot { what });
                     return;
@@ -230,7 +231,10 @@ impl Node {
             && (wanted.index, wanted.term) == (staged.header.at.index, staged.header.at.term)
             && Membership::from(wanted.get_conf_state()) == staged.header.membership;
         if !fits {
-            tracing::warn!(from = message.from, "a snapshot is not what its message says");
+            tracing::warn!(
+                from = message.from,
+                "a received snapshot does not match its Raft message"
+            );
             return Ok(());
         }
         // On its own: two that came at once must not take each other's place.
@@ -252,7 +256,7 @@ impl Node {
             self.memory.heard(&message);
         }
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(from, ?kind, %error, "a message was not taken");
+            tracing::debug!(from, ?kind, %error, "dropped a Raft message");
         }
     }
 
@@ -346,7 +350,7 @@ impl Node {
             one.node_id == raft.id && one.get_change_type() != ConfChangeType::AddNode
         };
         if change.changes.iter().any(leaves) {
-            return Err("who leads cannot leave: hand over the leadership first".to_owned());
+            return Err("the leader cannot leave the cluster: transfer leadership first".to_owned());
         }
         let mut changer = Changer::new(raft.prs());
         let changed = if change.leave_joint() {
@@ -372,7 +376,7 @@ impl Node {
         };
         let change = change.ok_or(ReplicaError::Entry {
             index: entry.index,
-            source: DecodeError::Invalid("change of membership"),
+            source: DecodeError::Invalid("membership change"),
         })?;
         self.raw.mut_store().keep_commit(entry.index)?;
         let changed = match self.raw.apply_conf_change(&change) {
@@ -383,7 +387,10 @@ impl Node {
                 true
             }
             Err(error) => {
-                tracing::error!(index = entry.index, %error, "a change of the members is void");
+                tracing::error!(
+                    index = entry.index, %error,
+                    "ignoring an invalid membership change"
+                );
                 false
             }
         };
@@ -396,7 +403,10 @@ impl Node {
     fn step_down_if_out(&mut self, output: &mut Output) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && !raft.promotable() {
-            tracing::info!(term = raft.term, "this replica votes no longer, and leads no longer");
+            tracing::info!(
+                term = raft.term,
+                "this coordinator is no longer a voter, stepping down as leader"
+            );
             // As leader it says yet what is committed. As follower it would have nothing to say.
             output.messages.append(&mut raft.msgs);
             raft.become_follower(raft.term, raft::INVALID_ID);

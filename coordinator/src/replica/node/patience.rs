@@ -143,8 +143,8 @@ impl Node {
             let timeout_ms = ELECTION_TICKS as u64 * TICK_MS * stretch;
             tracing::warn!(
                 timeout_ms,
-                "elections keep failing though others are there: a machine or a disk is too busy to answer in time. \
-                 Leaders are waited for longer"
+                "elections keep failing although other coordinators are reachable, because a \
+                 machine or disk is too slow to respond; increasing the election timeout"
             );
         }
     }

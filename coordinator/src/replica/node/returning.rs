@@ -193,8 +193,9 @@ impl Node {
                 voters(&membership).filter(|id| *id != me && !heard(id)).collect();
             tracing::error!(
                 ?missing,
-                "this replica's directory is a copy that was put back. It does not vote before these replicas have said \
-                 that nothing is missing in it: start them, or remove this one and let it join with an empty directory"
+                "this coordinator's data directory was restored from a copy, so it cannot vote \
+                 until the listed coordinators confirm that no data is missing: start them, or \
+                 remove this coordinator and rejoin with an empty data directory"
             );
         }
         (enough && !nobody) || (late && (nobody || !self.memory.copied))
@@ -208,7 +209,11 @@ impl Node {
         let votes = voters(&membership).any(|id| id == raft.id);
         let skipped = if all || !votes { 0 } else { 1 + returning.start % TERMS_SKIPPED_MAX };
         if skipped > 0 {
-            tracing::info!(heard = ?returning.heard.keys(), "this replica takes part, though not all others have answered");
+            tracing::info!(
+                heard = ?returning.heard.keys(),
+                "this coordinator is participating in Raft although some coordinators have not \
+                 responded"
+            );
         }
         let heard = returning.heard.values().map(|(term, _)| *term).max().unwrap_or_default();
         let term = raft.term.max(heard) + skipped;
@@ -270,7 +275,7 @@ impl Node {
             }
             tracing::error!(
                 replica = from,
-                "a replica has stopped for good, as its own log says; remove it"
+                "a coordinator has stopped permanently: see its log, and remove it from the cluster"
             );
             self.memory.others.entry(from).or_default().condemned = true;
             self.memory.other_copied.take_if(|other| *other == from);
@@ -328,17 +333,20 @@ impl Node {
             known_to_have_stopped(from)
         } else if had > last {
             format!(
-                "replica {from} knows that this one had entry {had}, but its log ends at entry {last}"
+                "coordinator {from} reports that this coordinator had entry {had}, but the \
+                 local log ends at entry {last}"
             )
         } else if answer.commit_term > term {
             let had = answer.commit_term;
             format!(
-                "replica {from} heard this one in term {had}, but its disk knows of term {term} only"
+                "coordinator {from} saw this coordinator in term {had}, but the local disk \
+                 records only term {term}"
             )
         } else if self.memory.copied && answer.commit > last {
             let commit = answer.commit;
             format!(
-                "its directory is a copy that was put back, and ends at entry {last}, while the group has {commit}"
+                "the data directory was restored from a copy that ends at entry {last}, but the \
+                 cluster has committed entry {commit}"
             )
         } else {
             return;
@@ -391,7 +399,7 @@ impl Node {
         let (ReplicaError::Forgot { .. } | ReplicaError::Lost { .. }) = error else { return };
         let written = self.memory.recall.as_ref().map(|recall| recall.condemn(&error.to_string()));
         if let Some(Err(error)) = written {
-            tracing::error!(%error, "the verdict cannot be written down");
+            tracing::error!(%error, "cannot record that this coordinator has stopped permanently");
         }
         let me = self.raw.raft.id;
         let last_words = voters(&self.membership()).filter(|id| *id != me).map(|to| {
@@ -404,7 +412,10 @@ impl Node {
 }
 
 fn known_to_have_stopped(by: u64) -> String {
-    format!("replica {by} knows that this one, or a copy of its directory, has stopped for good")
+    format!(
+        "coordinator {by} reports that this coordinator, or a copy of its data directory, has \
+         stopped permanently"
+    )
 }
 
 /// Everybody who has a vote in either configuration.

@@ -62,21 +62,22 @@ pub enum WalError {
     #[error(transparent)]
     Io(#[from] FileError),
     #[error(
-        "the log is damaged: frame {seq} at byte {offset} of `{}` was on the disk once and cannot be read any more. \
-         Nothing was changed. Put back a copy of the data directory, or, in a group, remove this replica and let \
-         it join again with an empty directory",
+        "the Raft log is corrupt: frame {seq} at byte {offset} of `{}` was written but is no \
+         longer readable. Nothing was changed. Restore the data directory from a copy or, in a \
+         cluster, remove this coordinator and rejoin with an empty data directory",
         path.display()
     )]
     Damaged { path: PathBuf, offset: u64, seq: u64 },
     #[error(
-        "the log is inconsistent: {what}, in frame {seq} of `{}`. Nothing was changed. This is a bug, or \
-         files of different replicas were mixed; put back a copy of the data directory",
+        "the Raft log is inconsistent: {what}, in frame {seq} of `{}`. Nothing was changed. \
+         Either this is a bug or files of different coordinators were mixed. Restore the data \
+         directory from a copy",
         path.display()
     )]
     Inconsistent { path: PathBuf, seq: u64, what: &'static str },
     #[error(
-        "the log in `{}` is missing or its first segment is of another log or damaged ({what}). \
-         Nothing was changed. Put back a copy of the data directory",
+        "the Raft log in `{}` is missing, corrupt or mixed with another log ({what}). Nothing \
+         was changed. Restore the data directory from a copy",
         dir.display()
     )]
     Missing { dir: PathBuf, what: &'static str },

@@ -87,7 +87,7 @@ impl Wal {
             None => Next::None,
         };
         let Some(active) = files.pop() else {
-            return Err(missing(&options.dir, "it has no segment"));
+            return Err(missing(&options.dir, "no segments found"));
         };
         let wal = Self {
             vfs,
@@ -131,12 +131,12 @@ fn read_segments(vfs: &dyn Vfs, options: &WalOptions) -> Result<Vec<Segment>, Wa
 fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
     let id = options.id;
     let Some(oldest) = files.first() else {
-        return Err(missing(&options.dir, "it has no segment"));
+        return Err(missing(&options.dir, "no segments found"));
     };
     let Some(first) = frame::read(id, &oldest.bytes) else {
         return Err(missing(
             &options.dir,
-            "the oldest segment does not begin with a frame of this log",
+            "the oldest segment does not start with a frame of this log",
         ));
     };
     let mut reading = Reading {
@@ -192,7 +192,7 @@ impl Reading {
             what,
         };
         if found.kind != frame::KIND {
-            return Err(wrong("the frame is of a later format"));
+            return Err(wrong("the frame has a newer format"));
         }
         let records =
             frame::records(found.payload).map_err(|_| wrong("a record cannot be decoded"))?;
@@ -209,25 +209,25 @@ impl Reading {
         match record {
             Record::Segment { number, size, last, promise } => {
                 if number != segment.number {
-                    return Err("a segment has another number inside than outside");
+                    return Err("a segment's number does not match its file name");
                 }
                 if size != segment.bytes.len() as u64 {
-                    return Err("a segment has another size inside than outside");
+                    return Err("a segment's recorded size does not match its file size");
                 }
                 if self.segments.is_empty() {
                     (self.recovered.base, self.last) = (last, last);
                     self.recovered.promise = promise;
                 } else if last != self.last {
-                    return Err("a segment begins where the one before does not end");
+                    return Err("a segment does not start where the previous segment ends");
                 }
                 self.segments.push_back((number, last));
             }
             Record::Entry { at, kind, .. } => {
                 if kind > frame::ENTRY_KIND_MAX {
-                    return Err("an entry is of a later kind");
+                    return Err("an entry has an unknown type");
                 }
                 if at.index != self.last.index + 1 || at.term < self.last.term {
-                    return Err("an entry does not follow the one before");
+                    return Err("an entry does not follow the previous entry");
                 }
                 self.last = at;
                 entries.push(record);
@@ -235,7 +235,7 @@ impl Reading {
             Record::Promise(promise) => self.recovered.promise = promise,
             Record::Cut(after) => {
                 if after.index > self.last.index {
-                    return Err("a cut lies outside of the log");
+                    return Err("a truncation point is beyond the end of the log");
                 }
                 match after.index.checked_sub(self.recovered.base.index) {
                     Some(kept) => entries.truncate(kept as usize),

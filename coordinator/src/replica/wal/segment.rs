@@ -59,7 +59,7 @@ impl Next {
             Self::Making(thread) => match thread.join().ok()? {
                 Ok(made) => Some(made),
                 Err(error) => {
-                    tracing::warn!(error = %error, "cannot make the next log segment ahead");
+                    tracing::warn!(error = %error, "cannot preallocate the next Raft log segment");
                     None
                 }
             },

@@ -80,7 +80,7 @@ async fn one_that_has_what_the_group_lost_stops_and_says_so() {
     let ended = group.ended(1).await;
     assert!(matches!(&ended, ReplicaError::Lost { .. }), "{ended}");
     let refused = Replica::start(listening(&dir(1))).unwrap_err();
-    assert!(refused.to_string().contains("the group lost what it had acknowledged"), "{refused}");
+    assert!(refused.to_string().contains("the cluster has lost acknowledged writes"), "{refused}");
     group.stop_all().await;
 }
 
