@@ -22,7 +22,7 @@ use super::{BODY_MAX, Door, ITSELF, Response, call, plain};
 const ELECTION_MAX: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(100);
 
-const NO_LEADER: &str = "the farm has no leader just now; it polls for what it misses";
+const NO_LEADER: &str = "the cluster has no leader; the farm will poll for missed changes";
 
 /// Largest body, bytes: GitHub sends none beyond it.
 const BYTES_MAX: usize = 25 << 20;
@@ -48,8 +48,9 @@ impl Door {
         headers: &HeaderMap,
         body: Incoming,
     ) -> Response {
-        let not_found =
-            || plain(StatusCode::NOT_FOUND, "no project here has a hook with this secret");
+        let not_found = || {
+            plain(StatusCode::NOT_FOUND, "project not found, or the webhook signature is invalid")
+        };
         let text = |name| headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
         // All three forges send GitHub's headers.
         let signature =
@@ -77,7 +78,8 @@ impl Door {
         let Some(payload) = payload else {
             return plain(
                 StatusCode::ACCEPTED,
-                "it is no JSON object, or too large without its commits",
+                "ignored: the payload is not a JSON object, or is too large even without its \
+                 commits",
             );
         };
         let (kind, body_digest) = (head(text("x-github-event"), 64).to_owned(), digest.to_string());

@@ -58,13 +58,14 @@ impl HttpCertificate {
         let all =
             all.with_context(|| format!("cannot read certificates from `{}`", chain.display()))?;
         let own = PrivateKeyDer::from_pem_file(&key)
-            .with_context(|| format!("cannot read a key from `{}`", key.display()))?;
+            .with_context(|| format!("cannot read a private key from `{}`", key.display()))?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = config.with_no_client_auth().with_single_cert(all, own);
-        let config = config
-            .with_context(|| format!("`{}` has no certificate for that key", chain.display()))?;
+        let config = config.with_context(|| {
+            format!("`{}` has no certificate that matches the private key", chain.display())
+        })?;
         Ok(Self { files: [chain, key], config: Arc::new(config), read_at: Instant::now() })
     }
 
@@ -79,7 +80,10 @@ impl HttpCertificate {
             {
                 Ok(new) => *self = new,
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "the page keeps its certificate")
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "cannot reload the web server's TLS certificate; keeping the current one"
+                    )
                 }
             }
         }
@@ -100,7 +104,7 @@ impl Door {
             let (stream, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "a connection to the page cannot be accepted");
+                    tracing::warn!(%error, "cannot accept a web server connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
@@ -133,7 +137,7 @@ impl Door {
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).max_buf_size(HEAD_BYTES_MAX);
         if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
-            tracing::debug!(%error, "a connection to the page broke");
+            tracing::debug!(%error, "web server connection failed");
         }
     }
 }

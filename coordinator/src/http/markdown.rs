@@ -79,9 +79,9 @@ pub(super) fn render(text: &str) -> Html {
     let mut html = String::new();
     pulldown_cmark::html::push_html(&mut html, events);
     html.extend(open.into_iter().rev().map(|tag| format!("</{tag}>")));
-    html.extend(
-        is_cut.then_some("<p>There is more: <code>stead summary</code> has all of it.</p>"),
-    );
+    html.extend(is_cut.then_some(
+        "<p>This summary is truncated. Run <code>stead summary</code> to see all of it.</p>",
+    ));
     Html::from_already_escaped(html)
 }
 

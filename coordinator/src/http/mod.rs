@@ -110,7 +110,8 @@ impl Fields {
 
 impl Door {
     pub(crate) fn new(events: Events, [channel, patient]: [Channel; 2]) -> anyhow::Result<Self> {
-        let url = events.http_url.as_deref().context("the page wants `http_url`")?.into();
+        let url =
+            events.http_url.as_deref().context("the web UI requires `http_url` to be set")?.into();
         let files_mark =
             blake3::hash(FILES.map(|it| it.2).concat().as_bytes()).to_hex()[..12].into();
         let style =
@@ -136,20 +137,21 @@ impl Door {
             }
             (&Method::GET | &Method::HEAD, ["files", name]) => self.file(name, &query),
             (&Method::GET | &Method::HEAD, _) => self.visit(&head, &path, (query, None)).await,
-            (&Method::POST, _) if !self.is_own(&head.headers) => {
-                plain(StatusCode::FORBIDDEN, "a change comes from this page alone")
-            }
+            (&Method::POST, _) if !self.is_own(&head.headers) => plain(
+                StatusCode::FORBIDDEN,
+                "cross-origin request refused: forms must be submitted from the web UI",
+            ),
             (&Method::POST, _) => {
                 match tokio::time::timeout(BODY_MAX, read_whole(body, FORM_BYTES_MAX)).await {
                     Ok(Some(form)) => {
                         self.visit(&head, &path, (query, Some(Fields::read(&form)))).await
                     }
                     Ok(None) | Err(_) => {
-                        plain(StatusCode::BAD_REQUEST, "the form is too large, or too slow")
+                        plain(StatusCode::BAD_REQUEST, "the request body is too large or timed out")
                     }
                 }
             }
-            _ => plain(StatusCode::METHOD_NOT_ALLOWED, "want GET or POST"),
+            _ => plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or POST"),
         };
         response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.policy.clone());
         for (name, value) in HEADERS {
@@ -174,7 +176,7 @@ impl Door {
 
     fn file(&self, name: &str, query: &Fields) -> Response {
         let Some((_, kind, text)) = FILES.iter().find(|it| it.0 == name) else {
-            return plain(StatusCode::NOT_FOUND, "no such file");
+            return plain(StatusCode::NOT_FOUND, "file not found");
         };
         let mut response = whole(StatusCode::OK, kind, Bytes::from_static(text.as_bytes()));
         // Another replica may be of another version.
@@ -217,7 +219,7 @@ fn plain(status: StatusCode, text: &str) -> Response {
 fn see_other(to: &str) -> Result<Response, Status> {
     let mut response = plain(StatusCode::SEE_OTHER, "see other");
     let to =
-        HeaderValue::from_str(to).map_err(|_| Status::invalid_argument("that is no address"))?;
+        HeaderValue::from_str(to).map_err(|_| Status::invalid_argument("invalid redirect URL"))?;
     response.headers_mut().insert(header::LOCATION, to);
     Ok(response)
 }

@@ -5,7 +5,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
 use maud::html;
 use steading_base::now_ms;
-use steading_core::{Rejection, SESSION_MS, Visit};
+use steading_core::{SESSION_MS, Visit};
 use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
@@ -37,7 +37,7 @@ impl Door {
                 query.get("json").is_some() || text(header::ACCEPT).starts_with("application/json");
             let hash = secret.map(secret_hash).unwrap_or_default();
             let Some(visit) = self.find(&hash, false).await? else {
-                let why = r#"{"error":"say `Authorization: Bearer TOKEN`; `stead web --token` makes one"}"#;
+                let why = r#"{"error":"authentication required: send `Authorization: Bearer TOKEN`; run `stead web --token` to create a token"}"#;
                 return Ok(match wants_json {
                     true => whole(StatusCode::UNAUTHORIZED, "application/json", why.into()),
                     false => self.stranger(head, form.is_some()),
@@ -63,8 +63,11 @@ impl Door {
     async fn login(&self, link: &str, query: &Fields, is_meant: bool) -> Result<Response, Status> {
         let hash = secret_hash(link);
         let visit = self.find(&hash, true).await?;
-        let visit =
-            visit.ok_or_else(|| Status::unauthenticated(format!("the {}", Rejection::LinkUsed)))?;
+        let visit = visit.ok_or_else(|| {
+            Status::unauthenticated(
+                "this sign-in link has expired or was already used; run `stead web` for a new one",
+            )
+        })?;
         if is_meant {
             let secret = hex::encode(steading_base::random_bytes::<32>()?);
             self.end_visit(hash, Some(secret_hash(&secret))).await?;
@@ -76,7 +79,7 @@ impl Door {
         }
         let body = html! {
             h1 { "Sign in" }
-            p { "This link signs you in as " strong { (visit.name) } " (" (visit.role) "), for twelve hours." }
+            p { "This link signs you in as " strong { (visit.name) } " (" (visit.role) ") for 12 hours." }
             form method="post" { button.first autofocus { "Sign in as " (visit.name) } }
         };
         Ok(Page::new("Sign in", body).respond(self, None))
@@ -87,9 +90,9 @@ impl Door {
         let to = Some(head.uri.path()).filter(|path| is_path(path) && *path != "/" && !is_change);
         let body = html! {
             h1 { "Sign in" }
-            p { "Where you use " code { "stead" } " with this farm, say" }
+            p { "On a machine where " code { "stead" } " is set up for this farm, run:" }
             pre { "stead web" @if let Some(to) = to { " " (to) } }
-            p { "and open the link that it prints." }
+            p { "Then open the sign-in link that the command prints." }
         };
         Page { status: StatusCode::UNAUTHORIZED, ..Page::new("Sign in", body) }.respond(self, None)
     }
@@ -106,7 +109,8 @@ impl Door {
         if !hash.is_empty() && find().is_none() {
             // It may have begun at another replica a moment ago.
             let current = replica.read_barrier_anywhere().await;
-            current.map_err(|_| Status::unavailable("the farm has no leader just now"))?;
+            current
+                .map_err(|_| Status::unavailable("the cluster has no leader; try again shortly"))?;
         }
         Ok(find())
     }

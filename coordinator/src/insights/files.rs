@@ -108,7 +108,7 @@ impl Insights {
     ) -> Result<v1::ArtifactPart, Status> {
         let gone = || {
             Status::not_found(format!(
-                "`{}` has no such artifact or file, or it is no longer kept",
+                "artifact or file not found in `{}`; it may have been deleted by retention",
                 run.id
             ))
         };

@@ -183,8 +183,8 @@ impl Insights {
                 let list = match self.cases.get(&(space, digest)) {
                     Some(list) => list,
                     None => {
-                        let bytes = unless_gone(documents.read("list of tests", &digest))?
-                            .unwrap_or_default();
+                        let bytes =
+                            unless_gone(documents.read("test list", &digest))?.unwrap_or_default();
                         let list: Arc<[TestCase]> =
                             serde_json::from_slice::<Vec<_>>(&bytes).unwrap_or_default().into();
                         self.cases.insert(
@@ -343,11 +343,11 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
 fn flaky(history: &str, is_torn: bool) -> String {
     let streaks = Vec::from_iter(history.split(['.', 'R']).filter(|it| !it.is_empty()));
     if history.contains('R') {
-        "it failed, and passed when it was tried again".to_owned()
+        "failed, then passed on retry".to_owned()
     } else if is_torn {
-        "it passed and failed on the same source".to_owned()
+        "both passed and failed on the same source code".to_owned()
     } else if streaks.len() > 2 || streaks == ["F", "F"] {
-        format!("it began to fail {} times in {} runs", streaks.len(), history.len())
+        format!("started failing {} separate times in {} runs", streaks.len(), history.len())
     } else {
         String::new()
     }

@@ -25,7 +25,7 @@ const STEPS_MAX: usize = 100;
 const CALLED_NEEDS_MAX: usize = 20_000;
 const CALLED_NEEDS_MIN: usize = 10;
 
-/// The same on the page and in a terminal.
+/// The CSS class of a span in the web UI.
 pub(crate) const fn kind_word(kind: Kind) -> &'static str {
     match kind {
         Kind::Waited => "waited",
@@ -231,7 +231,7 @@ fn spans(
     for (number, it) in state.earlier_attempts(row.id) {
         add(Kind::Waited, it.started.as_ms(), "");
         let why = if it.message.is_empty() {
-            it.class.map_or("given back", |class| class.as_str())
+            it.class.map_or("the agent returned the job", |class| class.as_str())
         } else {
             &it.told()
         };
@@ -240,7 +240,7 @@ fn spans(
     add(
         Kind::Waited,
         job.queued_ms,
-        if first_ms < job.queued_ms { "until it was retried" } else { "" },
+        if first_ms < job.queued_ms { "waiting to be re-run" } else { "" },
     );
     let has_begun = !row.is_queued()
         && job.attempt > state.earlier_attempts(row.id).last().map_or(0, |it| it.0 as u32);

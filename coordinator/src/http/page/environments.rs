@@ -8,7 +8,7 @@ use steading_proto::v1::vote_request::Word;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::parts::{Sign, ago, place};
+use super::parts::{Sign, ago, counted, message, place};
 use super::{ANSWER_BYTES_MAX, BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, see_other};
 
@@ -26,12 +26,12 @@ impl Visitor<'_> {
             self.promotion().list_environments(self.ask(request)).await?.into_inner().environments;
         self.json.note_all("environments", &all);
         let body = html! {
-            @if all.is_empty() { p.quiet { "None. Who manages the project makes one: " code { "stead environment apply FILE" } } }
+            @if all.is_empty() { p.quiet { "No environments yet. A project manager can create one with " code { "stead environment apply FILE" } "." } }
             @for it in &all {
                 section id={ "environment-" (it.name) } {
                     h3 { (it.name) }
-                    p.facts { @for rule in it.rules.split("; ") { span { (rule.replace('`', "")) } } }
-                    @for note in &it.notes { p.note { (note) } }
+                    p.facts { @for rule in it.rules.split("; ") { span { (message(rule)) } } }
+                    @for note in &it.notes { p.note { (message(note)) } }
                     @for one in it.requests.iter().filter(|it| it.stage != "deploys" || it.release.is_none()) { (self::request(name, one)) }
                     @if !it.targets.is_empty() { ul.rows { @for one in &it.targets { (target((name, &it.name), one)) } } }
                 }
@@ -59,7 +59,7 @@ impl Visitor<'_> {
             request,
             subject: form.text("subject"),
             word,
-            reason: "on the page".to_owned(),
+            reason: "submitted in the web UI".to_owned(),
         };
         self.promotion().vote(self.ask(vote)).await?;
         see_other(&format!("/projects/{project}/environments"))
@@ -80,7 +80,7 @@ impl Visitor<'_> {
         let all = self.promotion().list_releases(self.ask(request)).await?.into_inner().releases;
         self.json.note_all("releases", &all);
         let body = html! {
-            @if all.is_empty() { p.quiet { "None. A step with " code { "uses: steading/release" } " makes one." } } @else {
+            @if all.is_empty() { p.quiet { "No releases yet. To create one, add a step with " code { "uses: steading/release" } " to a workflow." } } @else {
                 ul.rows { @for it in &all {
                     li id={ "release-" (it.number) } {
                         (if it.live.is_empty() { Sign::Skipped } else { Sign::Passed })
@@ -100,32 +100,39 @@ impl Visitor<'_> {
 }
 
 fn request(project: &str, it: &v1::DeployRequest) -> Html {
-    let button = |word: Word, text: &str| html! { button.first[matches!(word, Word::Approve | Word::SignOff)] id={ (text) "-" (it.number) } name="word" value=(word.as_str_name()) { (text) " request-" (it.number) } };
+    let button = |word: Word, id: &str, text: &str| html! { button.first[matches!(word, Word::Approve | Word::SignOff)] id={ (id) "-" (it.number) } name="word" value=(word.as_str_name()) { (text) " request-" (it.number) } };
+    let kind = match it.kind.as_str() {
+        "deploy" => "Deploy",
+        "rollback" => "Roll back",
+        "change" => "Change the environment's policy",
+        "emergency" => "Review an emergency deployment",
+        other => other,
+    };
     html! {
         div.card id={ (it.kind) "-" (it.number) } {
             p {
-                (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (it.kind) " "
+                (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (kind) " "
                 @if let Some(release) = &it.release { strong { (release.name) } " · " bdi { (release.title) } } @else { bdi { (it.title) } }
                 @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } " " bdi { (it.job_name) } }
             }
             @if let Some(release) = &it.release { (facts(release)) }
-            @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "its job is of commit " code { (it.commit) } } } }
-            @if !it.given.is_empty() { p.facts { bdi { "runs " (it.given) } } }
+            @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "The deployment job runs from commit " code { (it.commit) } } } }
+            @if !it.given.is_empty() { p.facts { bdi { "Workflow: " (it.given) } } }
             @if !it.live_commit.is_empty() {
-                p.facts { span { "since " (place("", &it.live_commit)) ", which is live:" } @if !it.compare_url.is_empty() { a href=(it.compare_url) { "all changes" } } }
+                p.facts { span { "Changes since the live commit " (place("", &it.live_commit)) ":" } @if !it.compare_url.is_empty() { a href=(it.compare_url) { "View all changes" } } }
                 ul { @for commit in &it.commits { li { bdi { (commit) } } } }
             }
-            @if !it.rules.is_empty() { p { "Asks for: " (it.rules.replace('`', "")) } }
-            @if it.one_way { p.note.error { "It says returns: false. There is no way back." } }
-            @if !it.emergency.is_empty() { p.note.error { "Emergency, by " (it.emergency) } }
-            @for lack in &it.lacks { p.yellow { (lack) } }
-            @if !it.approved_by.is_empty() { p.green { "approved by " (it.approved_by.join(", ")) } }
-            @if !it.may_not.is_empty() { @if it.approvals_needed > 0 { p.quiet { (it.may_not) } } } @else if it.stage != "deploys" && it.kind != "rollback" {
+            @if !it.rules.is_empty() { p { "Requested policy: " (message(&it.rules)) } }
+            @if it.one_way { p.note.error { "This deployment sets " code { "returns: false" } " and cannot be rolled back." } }
+            @if !it.emergency.is_empty() { p.note.error { "Emergency declared by " (it.emergency) } }
+            @for lack in &it.lacks { p.yellow { (message(lack)) } }
+            @if !it.approved_by.is_empty() { p.green { "Approved by " (it.approved_by.join(", ")) } }
+            @if !it.may_not.is_empty() { @if it.approvals_needed > 0 { p.quiet { (message(&it.may_not)) } } } @else if it.stage != "deploys" && it.kind != "rollback" {
                 form.inline method="post" action={ "/projects/" (project) "/requests/" (it.number) } {
                     input type="hidden" name="subject" value=(it.subject);
-                    @if it.kind == "emergency" { (button(Word::SignOff, "Sign off")) } @else {
-                        @if it.has_approved { (button(Word::Withdraw, "Withdraw from")) } @else { (button(Word::Approve, "Approve")) }
-                        (button(Word::Reject, "Reject"))
+                    @if it.kind == "emergency" { (button(Word::SignOff, "Sign off", "Sign off on")) } @else {
+                        @if it.has_approved { (button(Word::Withdraw, "Withdraw from", "Withdraw approval of")) } @else { (button(Word::Approve, "Approve", "Approve")) }
+                        (button(Word::Reject, "Reject", "Reject"))
                     }
                 }
             }
@@ -134,15 +141,21 @@ fn request(project: &str, it: &v1::DeployRequest) -> Html {
 }
 
 fn facts(it: &v1::Release) -> Html {
+    let trust = match it.trust.as_str() {
+        "trusted" => "Trusted run",
+        "vouched" => "Verified run",
+        "own" => "Regular run",
+        other => other,
+    };
     html! {
         p.facts {
-            code { (it.digest) } (place(&it.r#ref, &it.commit)) span { (it.trust) } a href={ "/runs/" (it.run_id) } { "built by run-" (it.run_id) }
+            code { (it.digest) } (place(&it.r#ref, &it.commit)) span { (trust) } a href={ "/runs/" (it.run_id) } { "Built by run-" (it.run_id) }
             @if !it.image.is_empty() { span { (it.image) } }
-            @if !it.live.is_empty() { span.green { "live in " (it.live.join(", ")) } }
+            @if !it.live.is_empty() { span.green { "Live in " (it.live.join(", ")) } }
         }
         p.facts {
-            @if !it.passed.is_empty() { bdi { "passed: " (it.passed.join(", ")) } }
-            @if !it.not_passed.is_empty() { bdi { "not, or not yet: " (it.not_passed.join(", ")) } }
+            @if !it.passed.is_empty() { bdi { "Passed jobs: " (it.passed.join(", ")) } }
+            @if !it.not_passed.is_empty() { bdi { "Failed, skipped or unfinished jobs: " (it.not_passed.join(", ")) } }
         }
     }
 }
@@ -162,21 +175,35 @@ fn target((project, environment): (&str, &str), it: &v1::Target) -> Html {
             (sign)
             div {
                 span.name { (it.name) }
-                p.facts { @if let Some(live) = live { (stay(live)) } @else { "nothing is live" } }
+                p.facts { @if let Some(live) = live { (stay(live)) } @else { "Nothing is deployed" } }
                 @if let Some(it) = rollout {
                     p.note.error[sign == Sign::Failed] {
-                        code { (format!("{:.19}", it.new)) } " " (it.phase().as_str_name().trim_start_matches("PHASE_").to_lowercase())
-                        @if sign == Sign::Runs { " at " (it.weight) "%" }
-                        @if !it.why.is_empty() { ": " (it.why) }
+                        code { (format!("{:.19}", it.new)) } " " (phase_label(it.phase()))
+                        @if sign == Sign::Runs { " (" (it.weight) "% of traffic)" }
+                        @if !it.why.is_empty() { ": " (message(&it.why)) }
                         @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
                     }
                     @if sign == Sign::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old --project " (project) } }
                 }
                 @if it.history.len() > 1 {
-                    details { summary.quiet { (it.history.len() - 1) " before" } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "returned" } } } } }
+                    details { summary.quiet { (counted(it.history.len() - 1, "earlier deployment")) } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "Rolled back" } } } } }
                 }
             }
-            div.when { @if let Some(live) = live { "live since " br; (ago(live.since_ms)) } }
+            div.when { @if let Some(live) = live { "Deployed " br; (ago(live.since_ms)) } }
         }
+    }
+}
+
+const fn phase_label(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Observing => "Starting",
+        Phase::Shifting => "Shifting traffic",
+        Phase::Checking => "Running checks",
+        Phase::Watching => "Monitoring",
+        Phase::Returning => "Rolling back",
+        Phase::Live => "Live",
+        Phase::Returned => "Rolled back",
+        Phase::Stopped => "Stopped",
+        Phase::Stuck => "Stuck",
     }
 }

@@ -6,7 +6,7 @@ use steading_proto::v1;
 use steading_proto::v1::event::State;
 use tonic::Status;
 
-use super::parts::{Sign, ago, either, place, trail};
+use super::parts::{Sign, ago, either, message, place, trail};
 use super::{BUSY_MS, CALM_MS, Page, Visitor, runs};
 use crate::http::{Fields, Response, see_other};
 
@@ -40,15 +40,15 @@ impl Visitor<'_> {
         let (name, events) =
             (&project.name, self.list_events(project, (0, query.number("before"))).await?);
         let body = html! {
-            @if events.is_empty() { p.quiet { "None. " code { "stead project check " (name) } " says why, where there should be some." } } @else {
+            @if events.is_empty() { p.quiet { "No events yet. If you expected some, run " code { "stead project check " (name) } " to find out why." } } @else {
                 ul.rows { @for it in &events {
                     li id={ "event-" (it.number) } {
                         (sign(it))
                         div {
                             a.name href={ "/projects/" (name) "/events/" (it.number) } { (title(it)) }
                             p.facts { (facts(it)) @for run in &it.run_ids { a href={ "/runs/" (run) } { "run-" (run) } } }
-                            @if it.state() == State::Asks { p.yellow { "waits for approval" } }
-                            @if let Some(note) = it.notes.first() { p.facts { (note) } }
+                            @if it.state() == State::Asks { p.yellow { "Waiting for approval" } }
+                            @if let Some(note) = it.notes.first() { p.facts { span { (message(note)) } } }
                         }
                         div.when { (ago(it.at_ms)) }
                     }
@@ -56,7 +56,7 @@ impl Visitor<'_> {
             }
             @if let Some(last) = events.get(EVENTS_SHOWN as usize - 1) { p { a href={ "?before=" (last.number) } { "Older events" } } }
         };
-        Ok(Page { live_ms: CALM_MS, ..Page::tab(name, "Events", body) })
+        Ok(Page { live_ms: CALM_MS, ..Page::tab(name, "Triggers", body) })
     }
 
     pub(super) async fn event(&self, project: &v1::Project, number: u64) -> Result<Page, Status> {
@@ -70,44 +70,54 @@ impl Visitor<'_> {
         let (name, state) = (&project.name, it.state());
         let asks = state == State::Asks
             || state == State::Failed && it.foreign && it.approved_by.is_empty();
+        let forge = self.forge_name(&it.repository);
         let body = html! {
             div.top {
                 h1 { (sign(&it)) bdi { (title(&it)) } }
                 @if (asks || state == State::Failed) && project.right() >= v1::Right::Run {
                     form #approve method="post" action={ "/projects/" (name) "/events/" (number) "/approve" } {
                         button.first name="commit" value=(it.commit) {
-                            @if asks { "Approve and run " (it.commit.get(..8).unwrap_or_default()) } @else { "Try again" }
+                            @if asks { "Approve and run " (it.commit.get(..8).unwrap_or_default()) } @else { "Retry" }
                         }
                     }
                 }
             }
             p.facts {
                 (facts(&it)) span { (it.repository) } (ago(it.at_ms))
-                @if !it.approved_by.is_empty() { span { "approved by " (it.approved_by) } }
-                @if !it.link.is_empty() { a href=(it.link) { "At the forge" } }
+                @if !it.approved_by.is_empty() { span { "Approved by " (it.approved_by) } }
+                @if !it.link.is_empty() { a href=(it.link) { "View on " (forge) } }
             }
             @if asks {
                 p.note {
-                    "This commit is a stranger's, and nothing of it was fetched. Read it at the forge first, with its workflows. "
-                    "Approved, it runs on the agents for strangers, without secrets; a later commit asks again."
+                    "This commit is untrusted and has not been fetched. Review it on " (forge) ", including its workflow files, before you approve it. "
+                    "Once approved, it runs without secrets on the agents for untrusted runs. Each new commit needs its own approval."
                 }
             }
-            @for note in &it.notes { p.note.error[state == State::Failed] { (note) } }
+            @for note in &it.notes { p.note.error[state == State::Failed] { (message(note)) } }
             h2 { "Runs" }
             @if runs.is_empty() {
-                p.quiet { @if !it.run_ids.is_empty() { "They are no longer kept." } @else if state == State::Done { "None." } @else { "None so far." } }
+                p.quiet { @if !it.run_ids.is_empty() { "The runs of this event were deleted by retention." } @else if state == State::Done { "This event started no runs." } @else { "No runs yet." } }
             } @else {
                 ul.rows { @for run in &runs { (runs::row(run, false)) } }
             }
         };
         let trail =
-            [trail(name), vec![("events".to_owned(), format!("/projects/{name}/events"))]].concat();
+            [trail(name), vec![("Triggers".to_owned(), format!("/projects/{name}/events"))]]
+                .concat();
         Ok(Page {
             trail,
             next: Vec::from_iter(asks.then(|| format!("stead approve {number} --project {name}"))),
             live_ms: if sign(&it) == Sign::Runs { BUSY_MS } else { CALM_MS },
             ..Page::new(&title(&it), body)
         })
+    }
+
+    /// `GitHub`, `Gitea` or `Forgejo`.
+    fn forge_name(&self, repository: &str) -> String {
+        let state = self.door.events.replica.view();
+        let account =
+            state.repository(repository).and_then(|it| state.account(&it.definition.forge));
+        account.map_or_else(|| "the forge".to_owned(), |it| it.forge.to_string())
     }
 
     pub(super) async fn approve(
@@ -132,16 +142,16 @@ impl Visitor<'_> {
             self.happenings().list_workflows(self.ask(request)).await?.into_inner().workflows;
         self.json.note_all("workflows", &workflows);
         let body = html! {
-            @if workflows.is_empty() { p.quiet { "None is known of a default branch. " code { "stead project check " (name) } " says why." } }
+            @if workflows.is_empty() { p.quiet { "No workflows found on the default branch. Run " code { "stead project check " (name) } " to find out why." } }
             @for it in &workflows {
                 section.card {
                     h3 { (either(&it.name, &it.file)) }
                     p.facts {
                         span { (it.repository) } code { (it.file) }
-                        @if !it.listens.is_empty() { span { "on " (it.listens.join(", ")) } }
+                        @if !it.listens.is_empty() { span { "Triggers: " (it.listens.join(", ")) } }
                         @for schedule in &it.schedules { code { (schedule) } }
                     }
-                    @if !it.problem.is_empty() { p.note { (it.problem) } }
+                    @if !it.problem.is_empty() { p.note { (message(&it.problem)) } }
                     @if project.right() >= v1::Right::Run && it.listens.iter().any(|it| it == "workflow_dispatch") { (form(name, it)) }
                 }
             }
@@ -175,7 +185,7 @@ fn form(project: &str, workflow: &v1::Workflow) -> Html {
             @for (name, value) in [("repository", &workflow.repository), ("file", &workflow.file), ("once", &steading_base::uuid())] {
                 input type="hidden" name=(name) value=(value);
             }
-            label { "Branch or tag" input name="ref" placeholder="the default branch"; }
+            label { "Branch or tag" input name="ref" placeholder="Default branch"; }
             @for it in &workflow.inputs {
                 label {
                     (it.name) " " span.quiet { (it.description) }
@@ -202,14 +212,18 @@ fn sign(event: &v1::Event) -> Sign {
 fn title(event: &v1::Event) -> String {
     either(
         &event.title,
-        &format!("{} of {}", event.kind, event.r#ref.trim_start_matches("refs/heads/")),
+        &format!(
+            "{} on {}",
+            either(&event.kind, "Workflow scan"),
+            event.r#ref.trim_start_matches("refs/heads/")
+        ),
     )
     .to_owned()
 }
 
 fn facts(it: &v1::Event) -> Html {
     html! {
-        span { "event " (it.number) } (place(&it.r#ref, &it.commit))
-        span { (it.kind) " " (it.activity) @if !it.actor.is_empty() { " by " bdi { (it.actor) } } @if it.cause == "poll" { ", found by a poll" } }
+        span { "Event " (it.number) } (place(&it.r#ref, &it.commit))
+        span { (it.kind) " " (it.activity) @if !it.actor.is_empty() { " by " bdi { (it.actor) } } @if it.cause == "poll" { ", detected by polling" } }
     }
 }

@@ -6,7 +6,7 @@ use steading_model::{duration_s, duration_text};
 use steading_proto::v1;
 use tonic::Status;
 
-use super::parts::{address, ago, either, origin, place, query_of, tests};
+use super::parts::{address, ago, counted, either, origin, place, query_of, tests};
 use super::{Page, Visitor};
 use crate::http::{Fields, ansi};
 
@@ -26,14 +26,14 @@ impl Visitor<'_> {
         self.json.note("tests", &it);
         let body = html! {
             form.inline { input name="branch" value=(it.r#ref.trim_start_matches("refs/heads/")) aria-label="Branch"; button { "Show" } }
-            @if it.runs == 0 { p.quiet { "None. Tests are read from the JUnit files that jobs leave in their workspace, wherever that is." } } @else {
+            @if it.runs == 0 { p.quiet { "No test results yet. Results are read from JUnit XML files that a job writes anywhere in its workspace." } } @else {
                 p.facts {
                     span { (it.passed) " passed and " (it.failures) " failed in " @if run_id > 0 { "run-" (run_id) } @else { "the last run" } }
-                    span { "with the history of " (it.runs) " run(s)" }
+                    span { "History covers " (counted(it.runs, "run")) }
                 }
                 @for (title, all) in [("Failed", &it.failed[..]), ("Flaky", &it.flaky[..]), ("Slowest", &it.slowest[..it.slowest.len().min(10)])] {
                     h3 { (title) }
-                    @if all.is_empty() { p.quiet { "None." } } @else { (tests(all, title == "Failed")) }
+                    @if all.is_empty() { p.quiet { "No tests." } } @else { (tests(all, title == "Failed")) }
                 }
             }
         };
@@ -70,10 +70,10 @@ impl Visitor<'_> {
         }
         let body = html! {
             form.inline role="search" {
-                input.wide type="search" name="q" value=(words) aria-label="Words" placeholder="words, \"in a row\", -without" autofocus[words.is_empty()];
-                input name="job" value=(job) aria-label="Part of a job's name" placeholder="job";
-                input name="branch" value=(branch) aria-label="Branch" placeholder="branch";
-                select name="since" aria-label="Since" { @for (it, text) in [("", "any time"), ("1h", "last hour"), ("1d", "last day"), ("7d", "last week"), ("30d", "last month")] {
+                input.wide type="search" name="q" value=(words) aria-label="Search logs" placeholder="word \"exact phrase\" -excluded" autofocus[words.is_empty()];
+                input name="job" value=(job) aria-label="Filter by job name" placeholder="Job name";
+                input name="branch" value=(branch) aria-label="Branch" placeholder="Branch";
+                select name="since" aria-label="Time range" { @for (it, text) in [("", "Any time"), ("1h", "Last hour"), ("1d", "Last 24 hours"), ("7d", "Last 7 days"), ("30d", "Last 30 days")] {
                     option value=(it) selected[since == it] { (text) }
                 } }
                 button.first { "Search" }
@@ -86,14 +86,13 @@ impl Visitor<'_> {
                         div.source { @for it in log { div { a.number href={ (address(&of, it.stream)) "&line=" (it.line) "#L" (it.line) } { (it.line) } samp { (ansi::render(&it.text)) } } } }
                     }
                 }
-                @if found.lost { p { "Some logs are lost from the store, and were not searched." } }
-                @if found.next_page_token.is_empty() { p.quiet { @if found.hits.is_empty() { "No line has these whole words." } @else { "That is all, with five lines of a log at most." } } } @else {
-                    p { a href=(query_of(&[("q", &words), ("job", &job), ("branch", &branch), ("since", &since), ("from", &found.next_page_token)])) { "Search on in older logs" } }
+                @if found.lost { p { "Some logs are missing from storage and were not searched." } }
+                @if found.next_page_token.is_empty() { p.quiet { @if found.hits.is_empty() { "No matching lines. Search matches whole words only." } @else { "End of results. At most five lines are shown per log." } } } @else {
+                    p { a href=(query_of(&[("q", &words), ("job", &job), ("branch", &branch), ("since", &since), ("from", &found.next_page_token)])) { "Search older logs" } }
                 }
             }
         };
         Ok(Page {
-            title: format!("Search in {name}"),
             next: vec![format!("stead search WORDS --project {name}")],
             ..Page::tab(name, "Search", body)
         })
@@ -105,17 +104,17 @@ impl Visitor<'_> {
         let all = self.insights().list_cached(self.ask(request)).await?.into_inner();
         self.json.note("cached", &all);
         let body = html! {
-            p.quiet { "The cached steps of the last " (all.runs) " run(s); what saved most first." }
+            p.quiet { "Cached steps from " (counted(all.runs, "recent run")) ", sorted by time saved." }
             @if !all.steps.is_empty() { ul.rows { @for it in &all.steps { li {
                 span {}
                 div {
                     bdi.name { (it.name) }
                     p.facts {
-                        span { "built in " (duration_text(it.took_ms)) " on " (either(&it.agent, "an agent that is gone")) @if it.run_id > 0 { " by " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } } }
+                        span { "Built in " (duration_text(it.took_ms)) " on " (either(&it.agent, "an unknown agent")) @if it.run_id > 0 { " by " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } } }
                         (ago(it.executed_ms)) code { (it.action.get(..12).unwrap_or_default()) } @if !it.why.is_empty() { span { (origin(it)) } }
                     }
                 }
-                div.when { (it.hits) " hit(s) " br; "saved " (duration_text(it.saved_ms)) }
+                div.when { (counted(it.hits, "hit")) " " br; "Saved " (duration_text(it.saved_ms)) }
             } } } }
         };
         Ok(Page { next: vec!["stead cache stats".to_owned()], ..Page::tab(name, "Cache", body) })

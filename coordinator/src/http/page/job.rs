@@ -12,7 +12,9 @@ use steading_proto::v1::{self, Conclusion};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::parts::{OF_THE_JOB, Sign, address, annotations, either, origin, place, took, trail_of};
+use super::parts::{
+    OF_THE_JOB, Sign, address, annotations, either, message, origin, place, took, trail_of,
+};
 use super::{BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, ansi, markdown, see_other, with_body};
 use crate::insights::cached_step;
@@ -106,7 +108,9 @@ impl Visitor<'_> {
         let log = async {
             match step {
                 Some(step) => self.log(of, (either(&job.name, &job.key), step), query).await,
-                None => Ok(html! { h2 { "Log" } p.quiet { "There is nothing to read." } }),
+                None => {
+                    Ok(html! { h2 { "Log" } p.quiet { "No logs are available for this job." } })
+                }
             }
         };
         let (log, buttons) = tokio::join!(log, self.buttons(&run));
@@ -134,14 +138,14 @@ impl Visitor<'_> {
             div.top { h1 { (sign) bdi { (name) } } (buttons) }
             p.facts {
                 bdi { (either(&run.title, &run.name)) } (place(&run.r#ref, &run.sha))
-                @if is_last && job.started_ms == 0 && job.attempt > 0 { span { "below: the attempt before" } }
-                @else if is_last && !job.agent.is_empty() { span { "on " (job.agent) } (took(job.started_ms, job.finished_ms)) }
+                @if is_last && job.started_ms == 0 && job.attempt > 0 { span { "Showing the previous attempt" } }
+                @else if is_last && !job.agent.is_empty() { span { "Agent: " (job.agent) } (took(job.started_ms, job.finished_ms)) }
                 @let url = &result.environment_url;
                 @if markdown::is_web(url) { a href=(url) { bdi { (url) } } } @else if !url.is_empty() { bdi { (url) } }
             }
-            @if is_last && !why.is_empty() { p.note.error[sign == Sign::Failed] { (why) } }
+            @if is_last && !why.is_empty() { p.note.error[sign == Sign::Failed] { (message(why)) } }
             div.job {
-                nav aria-label="Of the job" { (beside(&of, &job, (&steps, step), &result)) p { a href={ "/runs/" (of.run_id) } { "All jobs of run-" (of.run_id) } } }
+                nav aria-label="Job" { (beside(&of, &job, (&steps, step), &result)) p { a href={ "/runs/" (of.run_id) } { "All jobs in run-" (of.run_id) } } }
                 div {
                     @if let Some(it) = &cached { p.facts { span { (origin(it)) } } }
                     (log?)
@@ -189,11 +193,11 @@ impl Visitor<'_> {
         let (here, next) = (address(&of, step.stream), log.from + log.lines.len() as u64);
         Ok(html! {
             div.bar {
-                h2 { (step.sign) " " bdi { (step.name) } span.quiet aria-hidden="true" { " of " bdi { (job) } } }
-                @if log.lines.len() as u64 != log.total { span.quiet { "lines " (log.from) " to " (next - 1) " of " (log.total) } }
+                h2 { (step.sign) " " bdi { (step.name) } span.quiet aria-hidden="true" { " · " bdi { (job) } } }
+                @if log.lines.len() as u64 != log.total { span.quiet { "Lines " (log.from) " to " (next - 1) " of " (log.total) } }
                 @if has_failed && log.total > 0 { a href={ (here) "#failure" } aria-keyshortcuts="f" { "Failing line" } }
                 @if log.from > 1 { a href={ (here) "&from=1" } { "Start" } }
-                @if log.total > 0 { a href={ (here) "&end#end" } { "End" } a href={ (here) "&raw" } { "Raw" } }
+                @if log.total > 0 { a href={ (here) "&end#end" } { "End" } a href={ (here) "&raw" } { "Raw log" } }
             }
             div.log.follows[from == 0 && step.sign == Sign::Runs].short[is_first && log.total > LINES_AT_FAILURE] {
                 @if log.from > 1 { p { a href={ (here) "&from=" (log.from.saturating_sub(LINES).max(1)) "#end" } { "Earlier lines" } } }
@@ -206,7 +210,7 @@ impl Visitor<'_> {
                         (shown(text))
                     }
                 }
-                @if log.total == 0 { p.quiet { @if step.sign == Sign::Runs { "It has printed nothing so far." } @else { "It printed nothing that is kept." } } }
+                @if log.total == 0 { p.quiet { @if step.sign == Sign::Runs { "No output yet." } @else { "This step produced no output, or its log is no longer available." } } }
                 @if (1..=log.total).contains(&next) { p { a href={ (here) "&from=" (next) } { "Later lines" } } }
             }
             span #end {}
@@ -305,7 +309,7 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
     others.sort_by_key(|it| turn_of(*it));
     steps.extend(others.into_iter().map(|stream| {
         let name = if stream == JOB_LOG_STREAM {
-            "The job itself".to_owned()
+            "Set up job".to_owned()
         } else {
             format!("Step {}", u64::from(stream) + 1)
         };
@@ -327,7 +331,7 @@ fn beside(
             @for it in steps {
                 @let is_current = current.is_some_and(|current| current.stream == it.stream);
                 li { a href={ (address(of, it.stream)) @if it.sign == Sign::Failed { "#failure" } } aria-current=[is_current.then_some("step")] {
-                    (it.sign) bdi { (it.name) } span.quiet { @if it.cached { "cached" } @else if it.sign != Sign::Skipped { (took(it.times_ms.0, it.times_ms.1)) } }
+                    (it.sign) bdi { (it.name) } span.quiet { @if it.cached { "Cached" } @else if it.sign != Sign::Skipped { (took(it.times_ms.0, it.times_ms.1)) } }
                 } }
             }
         }
@@ -335,8 +339,8 @@ fn beside(
         @if !result.summary.is_empty() { p { a href="#summary" { "Summary" } } }
         @if job.attempt > 1 {
             p.facts { @for attempt in job.attempt.saturating_sub(16).max(1)..=job.attempt {
-                @if attempt == of.attempt { strong { "attempt " (attempt) } } @else {
-                    a href={ "/runs/" (of.run_id) "/jobs/" (of.job_id) "?attempt=" (attempt) } { "attempt " (attempt) }
+                @if attempt == of.attempt { strong { "Attempt " (attempt) } } @else {
+                    a href={ "/runs/" (of.run_id) "/jobs/" (of.job_id) "?attempt=" (attempt) } { "Attempt " (attempt) }
                 }
             } }
         }

@@ -9,7 +9,7 @@ use steading_model::duration_text;
 use steading_pipeline::outermost;
 use steading_proto::v1::{self, span::Kind};
 
-use super::parts::{Sign, either, query_of, took};
+use super::parts::{Sign, counted, either, kind_label, message, query_of, took};
 use crate::http::Fields;
 use crate::insights::kind_word;
 
@@ -96,9 +96,9 @@ impl<'a> Lens<'a> {
         html! {
             @if self.name == "graph" { (self.graph()) } @else {
                 @if self.name == "tree" { (self.tree(&wanted, &shown)) } @else { (self.waterfall(&mut shown)) }
-                @if wanted.is_empty() { p.quiet { "No job " @if self.rows.is_empty() { "so far." } @else { "is so." } } }
+                @if wanted.is_empty() { p.quiet { @if self.rows.is_empty() { "No jobs yet." } @else { "No jobs match this filter." } } }
                 @if wanted.len() > shown.len() {
-                    p.quiet { (shown.len()) " of " (wanted.len()) " jobs: those that failed, are critical, or took longest. " a href=(self.link("all", "1")) { "Show all" } }
+                    p.quiet { "Showing " (shown.len()) " of " (wanted.len()) " jobs: failed, critical-path and slowest jobs. " a href=(self.link("all", "1")) { "Show all" } }
                 }
             }
         }
@@ -149,11 +149,11 @@ impl<'a> Lens<'a> {
                         li.group id={ "group-" (all.iter().map(|it| it.job.job_id).min().unwrap_or(0)) } { details open[shown.iter().any(|it| it.sign == Sign::Failed || it.job.job_id == self.selected)] {
                             summary { bdi.name { (key) } span.quiet { @for (sign, count) in &signs { " " (sign) " " (count) " " (sign.looks().2) } } }
                             ul.rows { @for it in shown { (self.leaf(it)) } }
-                            @if all.len() > shown.len() { p.quiet { (all.len() - shown.len()) " more: " a.soft href=(self.link("q", key)) { "only these" } } }
+                            @if all.len() > shown.len() { p.quiet { (all.len() - shown.len()) " more. " a.soft href=(self.link("q", key)) { "Filter by this group" } } }
                         } }
                     }
                 }
-                @for it in later.take(JOBS_SHOWN) { li { (Sign::Waits) div { bdi.name { (it.key) } p.facts { "it needs " (it.needs.join(", ")) } } } }
+                @for it in later.take(JOBS_SHOWN) { li { (Sign::Waits) div { bdi.name { (it.key) } p.facts { "Needs: " (it.needs.join(", ")) } } } }
             }
         }
     }
@@ -168,12 +168,12 @@ impl<'a> Lens<'a> {
                 div {
                     (self.select(it))
                     p.facts {
-                        @if !said.is_empty() { bdi { (said) } }
-                        @if job.attempt > 1 && job.conclusion() != v1::Conclusion::Skipped { span { "attempt " (job.attempt) } }
-                        @if job.steps_cached > 0 { span { (job.steps_cached) " from the cache" } }
+                        @if !said.is_empty() { bdi { (message(said)) } }
+                        @if job.attempt > 1 && job.conclusion() != v1::Conclusion::Skipped { span { "Attempt " (job.attempt) } }
+                        @if job.steps_cached > 0 { span { (counted(job.steps_cached, "cached step")) } }
                     }
                 }
-                div.when { (took(job.started_ms, job.finished_ms)) " " a.to-log href={ "/runs/" (self.run.run_id) "/jobs/" (job.job_id) @if it.sign == Sign::Failed { "#failure" } } { "log" } }
+                div.when { (took(job.started_ms, job.finished_ms)) " " a.to-log href={ "/runs/" (self.run.run_id) "/jobs/" (job.job_id) @if it.sign == Sign::Failed { "#failure" } } { "Log" } }
             }
         }
     }
@@ -191,8 +191,8 @@ impl<'a> Lens<'a> {
         let last = shown.iter().rposition(|it| it.time.critical).unwrap_or(0);
         html! {
             p.facts {
-                @for kind in [Kind::Waited, Kind::Fetched, Kind::Ran, Kind::Hit, Kind::Shared, Kind::Uploaded, Kind::Repeated] { span { span.key.(kind_word(kind)) {} (kind_word(kind)) } }
-                span { span.key.path {} "critical path" }
+                @for kind in [Kind::Waited, Kind::Fetched, Kind::Ran, Kind::Hit, Kind::Shared, Kind::Uploaded, Kind::Repeated] { span { span.key.(kind_word(kind)) {} (kind_label(kind)) } }
+                span { span.key.path {} "Critical path" }
             }
             div.falls {
                 div.scale.took { span {} div { @for quarter in 0..=4 { span { (duration_text(all_ms * quarter / 4)) } } } }
@@ -204,7 +204,7 @@ impl<'a> Lens<'a> {
                             @for span in it.time.spans.iter().take(SPANS_SHOWN) {
                                 @let (word, ms) = (kind_word(span.kind()), span.until_ms - span.from_ms);
                                 rect.(word) x=(at(span.from_ms)) y="5" width=(share(ms.max(all_ms / 400))) height="13" {
-                                    title { (word) " " (duration_text(ms)) @if !span.text.is_empty() { ": " (span.text) } }
+                                    title { (kind_label(span.kind())) " " (duration_text(ms)) @if !span.text.is_empty() { ": " (span.text.replace('`', "")) } }
                                 }
                             }
                             @if let Some(from) = from { line x1=(at(from)) x2=(at(from)) y1="0" y2=(if it.time.critical { "21" } else { "100%" }) {} }
@@ -221,7 +221,7 @@ impl<'a> Lens<'a> {
 
     /// What the selected job's key needs on the left, what needs it on the right.
     fn graph(&self) -> Html {
-        let Some(middle) = self.selected() else { return html! { p.quiet { "No job so far." } } };
+        let Some(middle) = self.selected() else { return html! { p.quiet { "No jobs yet." } } };
         let mut legs: BTreeMap<&str, Vec<&Row<'_>>> = BTreeMap::new();
         self.rows.iter().for_each(|it| legs.entry(&it.job.key).or_default().push(it));
         let edges = BTreeSet::from_iter(
@@ -275,7 +275,7 @@ impl<'a> Lens<'a> {
         let is_critical =
             |key: &str| legs.get(key).is_some_and(|it| it.iter().any(|it| it.time.critical));
         html! {
-            div.graph { svg.ours width=(columns.len() * STEP.0 + BOX.0 + 8 - STEP.0) height=(most * STEP.1) role="group" aria-label="What the selected job needs, and what needs it" {
+            div.graph { svg.ours width=(columns.len() * STEP.0 + BOX.0 + 8 - STEP.0) height=(most * STEP.1) role="group" aria-label="Dependency graph of the selected job" {
                 @for (from, to) in &edges { @if let Some(((x, y), (to_x, to_y))) = places.get(from).zip(places.get(to)).filter(|(from, to)| from.0 < to.0) {
                     @let (x, y, to_y) = (x + BOX.0, y + BOX.1 / 2, to_y + BOX.1 / 2);
                     path.path[is_critical(from) && is_critical(to)] d=(format!("M{x} {y}C{0} {y} {0} {to_y} {to_x} {to_y}", (x + to_x) / 2)) {}
@@ -294,7 +294,7 @@ impl<'a> Lens<'a> {
                 }
             } }
             @let others = self.all.needs.iter().filter(|it| !places.contains_key(&*it.key)).count();
-            @if others > 0 { p.quiet { (others) " other key(s) of the pipeline are not drawn" @if left_out > 0 { ", " (left_out) " of them as near as these" } ". Select a job to see what is around it." } }
+            @if others > 0 { p.quiet { (counted(others, "more job")) " not shown" @if left_out > 0 { ", including " (left_out) " nearby that did not fit" } ". Select a job to see its dependencies and dependents." } }
         }
     }
 }

@@ -186,7 +186,7 @@ impl<'a> Visitor<'a> {
 
     async fn project(&self, name: &str) -> Result<v1::Project, Status> {
         let found = self.projects(name).await?.into_iter().find(|it| it.name == name);
-        found.ok_or_else(|| Status::not_found("there is no such project that you may read"))
+        found.ok_or_else(|| Status::not_found("project not found, or you do not have access to it"))
     }
 
     async fn may_run(&self, project: &str) -> bool {
@@ -217,22 +217,21 @@ impl Page {
     /// One of a project's tabs, with `body` below the row of them.
     fn tab(project: &str, tab: &str, body: Html) -> Self {
         let body = html! { (parts::tabs(project, tab)) (body) };
-        Self { trail: parts::trail(project), ..Self::new(&format!("{tab} of {project}"), body) }
+        Self { trail: parts::trail(project), ..Self::new(&format!("{tab} · {project}"), body) }
     }
 
     pub(super) fn trouble(status: &Status) -> Self {
         let (code, title) = match status.code() {
             Code::NotFound => (StatusCode::NOT_FOUND, "Not found"),
             Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "Sign in"),
-            Code::PermissionDenied => (StatusCode::FORBIDDEN, "Not allowed"),
+            Code::PermissionDenied => (StatusCode::FORBIDDEN, "Permission denied"),
             Code::InvalidArgument
             | Code::FailedPrecondition
             | Code::AlreadyExists
-            | Code::OutOfRange => (StatusCode::CONFLICT, "That cannot be done"),
-            _ => (StatusCode::SERVICE_UNAVAILABLE, "The farm does not answer"),
+            | Code::OutOfRange => (StatusCode::CONFLICT, "Cannot complete the request"),
+            _ => (StatusCode::SERVICE_UNAVAILABLE, "Service unavailable"),
         };
-        let body =
-            html! { h1 { (title) } p.note { (status.message()) } p { a href="/" { "All runs" } } };
+        let body = html! { h1 { (title) } p.note { (parts::message(status.message())) } p { a href="/" { "All runs" } } };
         Self {
             status: code,
             live_ms: if code.is_server_error() { BUSY_MS } else { 0 },
@@ -241,8 +240,7 @@ impl Page {
     }
 
     pub(super) fn respond(self, door: &Door, visitor: Option<&Visitor<'_>>) -> Response {
-        let (replica, mark) = (&door.events.replica, &*door.files_mark);
-        let leader = replica.standing().borrow().leader;
+        let mark = &*door.files_mark;
         if let Some(all) = visitor.and_then(|it| it.json.0.as_ref()) {
             let mut all = std::mem::take(&mut *all.lock());
             all.insert("next".to_owned(), self.next.into());
@@ -264,23 +262,22 @@ impl Page {
                     script defer src={ "/files/page.js?v=" (mark) } {}
                 }
                 body.trouble[self.status.is_server_error()] data-live=(self.live_ms) data-address=[&self.address] {
-                    a.skip href="#main" { "Skip to the content" }
+                    a.skip href="#main" { "Skip to content" }
                     header {
-                        nav aria-label="Where you are" {
+                        nav aria-label="Breadcrumb" {
                             a href="/" { "Steading" }
                             @for (text, to) in &self.trail { span aria-hidden="true" { "/" } a href=(to) { (text) } }
                         }
                         @if let Some(visitor) = visitor {
-                            a href="/farm" { "Farm" }
-                            span #leader .quiet { @if let Some(leader) = leader { "replica " (leader) " leads" } }
+                            a href="/farm" { "Agents" }
                             span.quiet { (visitor.name) }
                             form method="post" action="/logout" { button { "Sign out" } }
                         }
                     }
-                    p #away role="status" hidden { "The farm does not answer. This is what it said last." }
+                    p #away role="status" hidden { "Cannot reach the farm. This page may be out of date." }
                     main #main data-heard=(self.heard) {
                         (self.body)
-                        @if !self.next.is_empty() { p.facts.next { "In a terminal:" @for it in &self.next { code { (it) } } } }
+                        @if !self.next.is_empty() { p.facts.next { "Related commands:" @for it in &self.next { code { (it) } } } }
                     }
                 }
             }
@@ -294,5 +291,5 @@ fn number(text: &str) -> Result<u64, Status> {
 }
 
 fn nowhere() -> Status {
-    Status::not_found("there is nothing at this address")
+    Status::not_found("this page does not exist")
 }

@@ -1,10 +1,13 @@
 //! What several views show alike.
 
+use std::fmt::Display;
+
 use form_urlencoded::Serializer;
 use maud::{Html, html};
 use steading_base::now_ms;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Timestamp, duration_text};
+use steading_proto::v1::span::Kind;
 use steading_proto::v1::{self, Conclusion};
 
 use crate::http::ansi;
@@ -54,8 +57,8 @@ impl Sign {
     pub(super) const fn looks(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Failed => ("✗", "red", "failed"),
-            Self::Forgiven => ("!", "yellow", "failed, and may"),
-            Self::Asks => ("?", "yellow", "waits for approval"),
+            Self::Forgiven => ("!", "yellow", "failed (allowed)"),
+            Self::Asks => ("?", "yellow", "waiting for approval"),
             Self::Runs => ("●", "blue", "running"),
             Self::Waits => ("○", "quiet", "waiting"),
             Self::Cancelled => ("⊘", "quiet", "cancelled"),
@@ -80,8 +83,8 @@ impl maud::ToHtml for Sign {
 pub(super) fn tabs(project: &str, current: &str) -> Html {
     html! {
         h1 { (project) }
-        nav.tabs aria-label="Of the project" {
-            @for (name, path) in [("Runs", ""), ("Events", "/events"), ("Workflows", "/workflows"), ("Environments", "/environments"), ("Releases", "/releases"), ("Tests", "/tests"), ("Search", "/search"), ("Cache", "/cache"), ("Deliveries", "/deliveries")] {
+        nav.tabs aria-label="Project" {
+            @for (name, path) in [("Runs", ""), ("Triggers", "/events"), ("Workflows", "/workflows"), ("Environments", "/environments"), ("Releases", "/releases"), ("Tests", "/tests"), ("Search", "/search"), ("Cache", "/cache"), ("Notifications", "/deliveries")] {
                 a href={ "/projects/" (project) (path) } aria-current=[(name == current).then_some("page")] { (name) }
             }
         }
@@ -135,6 +138,36 @@ pub(super) fn either<'a>(one: &'a str, other: &'a str) -> &'a str {
     if one.trim().is_empty() { other } else { one }
 }
 
+/// Renders one of Steading's own messages, with text between backticks as `<code>`. All of it is
+/// escaped, and an unpaired backtick is shown as is.
+pub(super) fn message(text: &str) -> Html {
+    let parts = Vec::from_iter(text.split('`'));
+    html! {
+        @for (at, part) in parts.iter().enumerate() {
+            @if at.is_multiple_of(2) { (part) } @else if at + 1 < parts.len() { code { (part) } } @else { "`" (part) }
+        }
+    }
+}
+
+/// `1 run`, `2 runs`.
+pub(super) fn counted(number: impl Display, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+/// The label of a span in a job's timeline.
+pub(super) const fn kind_label(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Waited => "Queued",
+        Kind::Fetched => "Setup",
+        Kind::Ran | Kind::Unspecified => "Execution",
+        Kind::Hit => "Cache hit",
+        Kind::Shared => "Reused from another job",
+        Kind::Uploaded => "Upload",
+        Kind::Repeated => "Earlier attempt",
+    }
+}
+
 /// In addresses, for the log of what belongs to no step. Steps count from 1, as for `stead logs`.
 pub(super) const OF_THE_JOB: &str = "job";
 
@@ -159,11 +192,11 @@ pub(super) fn query_of(pairs: &[(&str, &str)]) -> String {
 pub(super) fn origin(it: &v1::CachedStep) -> Html {
     let word = kind_word(it.kind());
     html! {
-        @if it.kind() == v1::span::Kind::Ran {
-            "miss: " (either(&it.why, "no earlier execution is known"))
+        @if it.kind() == Kind::Ran {
+            "Cache miss: " (message(either(&it.why, "no earlier execution of this step was found")))
         } @else {
-            strong.(word) { (word) }
-            @if it.run_id > 0 { " from " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
+            strong.(word) { (kind_label(it.kind())) }
+            @if it.run_id > 0 { @if it.kind() == Kind::Shared { " in " } @else { " from " } a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
             @if !it.agent.is_empty() { " on " (it.agent) }
             @if it.executed_ms > 0 { ", " (ago(it.executed_ms)) }
             @if it.saved_ms > 0 { "; saved " (duration_text(it.saved_ms)) }
@@ -185,7 +218,7 @@ pub(super) fn annotations(all: &v1::Annotations) -> Html {
                 }
             }
         }
-        @if all.total as usize > all.annotations.len() { p.quiet { (all.annotations.len()) " different ones of " (all.total) "; each job shows its own." } }
+        @if all.total as usize > all.annotations.len() { p.quiet { "Showing " (all.annotations.len()) " of " (all.total) " annotations, without duplicates. Open a job to see its annotations." } }
     }
 }
 
@@ -199,15 +232,31 @@ pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
                     bdi.name { (it.name) }
                     p.facts {
                         bdi { (it.suite) } bdi { "in " (it.job) }
-                        code title="oldest run first: . passed, F failed, R passed when it was tried again" { (it.history) }
-                        @if !it.flaky.is_empty() { span.yellow { "flaky: " (it.flaky) } }
-                        @else if it.since_run_id > 0 { span { "fails since " a href={ "/runs/" (it.since_run_id) } { "run-" (it.since_run_id) } } }
-                        @if let Some(of) = it.failure { a href={ "/runs/" (of.run_id) "/jobs/" (of.job_id) "?attempt=" (of.attempt) "#failure" } { "last failure" } }
+                        span title="Recent runs, oldest first: ✓ passed, ✗ failed, ↻ passed on retry" { @for result in it.history.chars() {
+                            @if result == 'F' { span.red { "✗" } } @else if result == 'R' { span.yellow { "↻" } } @else { span.green { "✓" } }
+                        } }
+                        @if !it.flaky.is_empty() { span.yellow { "Flaky: " (it.flaky) } }
+                        @else if it.since_run_id > 0 { span { "Failing since " a href={ "/runs/" (it.since_run_id) } { "run-" (it.since_run_id) } } }
+                        @if let Some(of) = it.failure { a href={ "/runs/" (of.run_id) "/jobs/" (of.job_id) "?attempt=" (of.attempt) "#failure" } { "Last failure" } }
                     }
                     @if says && !it.message.is_empty() { pre { @for line in it.message.lines() { (ansi::render(line)) "\n" } } }
                 }
                 div.when { (duration_text(it.us / 1_000)) }
             }
         } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn message_renders_code_spans_and_escapes_all_text() {
+        for (text, want) in [
+            ("run `stead web` again", "run <code>stead web</code> again"),
+            ("`a` < `<b>`", "<code>a</code> &lt; <code>&lt;b&gt;</code>"),
+            ("`a` is cut at `<b", "<code>a</code> is cut at `&lt;b"),
+        ] {
+            assert_eq!(super::message(text).into_string(), want);
+        }
     }
 }

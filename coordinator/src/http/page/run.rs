@@ -12,7 +12,10 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::lenses::{LENSES, Lens, Row};
-use super::parts::{Sign, ago, annotations, either, origin, query_of, tests, took, trail_of};
+use super::parts::{
+    Sign, ago, annotations, counted, either, kind_label, message, origin, query_of, tests, took,
+    trail_of,
+};
 use super::runs::{facts, sign};
 use super::{BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, call, with_body};
@@ -40,21 +43,21 @@ impl Visitor<'_> {
                 h1 { (sign) bdi { (either(&run.title, &run.name)) } }
                 @if failed.is_some() { a #failure .button.first href={ "/runs/" (run_id) "/failure" } aria-keyshortcuts="f" { "First failing line" } }
                 @if run.jobs.iter().filter_map(|job| job.wait.as_ref()).any(|wait| wait.kind() == v1::wait::Kind::DeploymentRequest) {
-                    a #asks .button href={ "/projects/" (run.project) "/environments" } { "See what it asks for" }
+                    a #asks .button href={ "/projects/" (run.project) "/environments" } { "Review deployment" }
                 }
                 (buttons)
             }
             p.facts {
                 bdi { (run.name) } (facts(&run)) (ago(run.created_ms)) (took(run.began_ms(), run.finished_ms))
-                @if run.event > 0 { a href={ "/projects/" (run.project) "/events/" (run.event) } { "event " (run.event) } }
-                @if run.trust() == v1::Trust::Foreign { span { "a stranger's: no secrets" } }
+                @if run.event > 0 { a href={ "/projects/" (run.project) "/events/" (run.event) } { "Event " (run.event) } }
+                @if run.trust() == v1::Trust::Foreign { span { "Untrusted run (no access to secrets)" } }
             }
-            @if run.status_lost { p.note { "The forge never took the status of this run's end." } }
+            @if run.status_lost { p.note { "The final commit status of this run could not be reported to the forge." } }
             h2.unseen { "Jobs" }
             (chooser(&lens, query))
             div.lens { div { (lens.render()) } @if let Some(it) = lens.selected() { (panel(run_id, it)) } }
             p #sums .facts.took {
-                span { (run.jobs.len()) " job" @if run.jobs.len() != 1 { "s" } } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
+                span { (counted(run.jobs.len(), "job")) } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
                 span { (duration_text(all.saved_ms)) " saved by the cache" }
             }
             (left?)
@@ -109,7 +112,7 @@ impl Visitor<'_> {
                 h2 { "Tests" }
                 p.facts {
                     span { (passed) " passed" } span.red[failed > 0] { (failed) " failed" }
-                    a href={ "/projects/" (run.project) "/tests" (query_of(&[("run", &run_id.to_string())])) } { "flaky and slowest ones" }
+                    a href={ "/projects/" (run.project) "/tests" (query_of(&[("run", &run_id.to_string())])) } { "View flaky and slow tests" }
                 }
             }
             @if let Some(it) = &report { (tests(&it.failed[..it.failed.len().min(SHOWN_MAX)], true)) }
@@ -162,7 +165,7 @@ impl Visitor<'_> {
                 }
                 let part = client.read_artifact(call(&who, wanted.clone())).await?.into_inner();
                 if part.digest != digest.to_string() {
-                    return Err(Status::aborted("the artifact was replaced"));
+                    return Err(Status::aborted("the artifact was replaced during the download"));
                 }
                 wanted.offset += part.data.len() as u64;
                 Ok(Some((Frame::data(part.data), (client, who, wanted))))
@@ -187,13 +190,15 @@ impl Visitor<'_> {
 fn chooser(lens: &Lens<'_>, query: &Fields) -> Html {
     html! {
         div.chooser {
-            nav.tabs aria-label="Lenses" { @for (name, text) in LENSES {
+            nav.tabs aria-label="Job views" { @for (name, text) in LENSES {
                 a.soft href=(lens.link("lens", name)) aria-current=[(name == lens.name).then_some("page")] { (text) }
             } }
             form.inline {
                 @for name in ["lens", "job"] { input type="hidden" name=(name) value=(query.text(name)); }
-                input type="search" name="q" value=(query.text("q")) aria-label="Part of a job's name" placeholder="Part of a name";
-                select name="only" aria-label="Which jobs" { @for it in ["all", "failed", "running", "waiting", "critical"] { option selected[query.get("only") == Some(it)] { (it) } } }
+                input type="search" name="q" value=(query.text("q")) aria-label="Filter jobs by name" placeholder="Job name";
+                select name="only" aria-label="Filter jobs by status" { @for (it, text) in [("all", "All jobs"), ("failed", "Failed"), ("running", "Running"), ("waiting", "Waiting"), ("critical", "Critical path")] {
+                    option value=(it) selected[query.get("only") == Some(it)] { (text) }
+                } }
                 button { "Filter" }
             }
         }
@@ -202,16 +207,16 @@ fn chooser(lens: &Lens<'_>, query: &Fields) -> Html {
 
 fn panel(run_id: u64, Row { job, time, sign }: &Row<'_>) -> Html {
     html! {
-        aside.card aria-label="The selected job" {
+        aside.card aria-label="Selected job" {
             p { (sign) " " strong { bdi { (either(&job.name, &job.key)) } } }
             p.facts {
-                a href={ "/runs/" (run_id) "/jobs/" (job.job_id) @if *sign == Sign::Failed { "#failure" } } { "Open its log" }
-                span { "job-" (job.job_id) } @if !job.agent.is_empty() { span { "on " (job.agent) } } @if time.critical { span { "on the critical path" } }
+                a href={ "/runs/" (run_id) "/jobs/" (job.job_id) @if *sign == Sign::Failed { "#failure" } } { "View log" }
+                span { "job-" (job.job_id) } @if !job.agent.is_empty() { span { "Agent: " (job.agent) } } @if time.critical { span { "On the critical path" } }
             }
-            @if !job.message.is_empty() { p.red[*sign == Sign::Failed] { (job.message) } }
+            @if !job.message.is_empty() { p.red[*sign == Sign::Failed] { (message(&job.message)) } }
             dl.took { @for it in time.spans.iter().take(SHOWN_MAX) {
-                dt { span.key.(kind_word(it.kind())) {} (kind_word(it.kind())) " " (duration_text(it.until_ms - it.from_ms)) }
-                dd { bdi { (it.text) } }
+                dt { span.key.(kind_word(it.kind())) {} (kind_label(it.kind())) " " (duration_text(it.until_ms - it.from_ms)) }
+                dd { bdi { @if matches!(it.kind(), v1::span::Kind::Waited | v1::span::Kind::Repeated) { (message(&it.text)) } @else { (it.text) } } }
             } }
             @for it in time.cached.iter().take(SHOWN_MAX) { p { bdi { (it.name) } br; span.quiet { (origin(it)) } } }
         }

@@ -18,7 +18,7 @@ impl Visitor<'_> {
             h1 { "Projects" }
             nav.facts aria-label="Projects" {
                 @for it in projects.iter().filter(|it| !it.removed) { a href={ "/projects/" (it.name) } { (it.name) } }
-                @if projects.is_empty() { span { "None that you may read. An admin makes one: " code { "stead project add" } } }
+                @if projects.is_empty() { span { "You do not have access to any projects. An admin can create one with " code { "stead project add" } "." } }
             }
             h2 { "Runs" }
             (runs)
@@ -42,7 +42,7 @@ impl Visitor<'_> {
         self.json.note("list", &list);
         Ok(html! {
             @if list.runs.is_empty() {
-                p.quiet { "No runs yet. A push starts one, and so does " code { "stead submit" } "." }
+                p.quiet { "No runs yet. To start one, push a commit or run " code { "stead submit" } "." }
             } @else {
                 ul.rows { @for run in &list.runs { (row(run, project.is_empty())) } }
             }
@@ -57,10 +57,10 @@ impl Visitor<'_> {
     /// What the visitor can do with the run.
     pub(super) async fn buttons(&self, run: &v1::Run) -> Html {
         let (verb, text) = match sign(run) {
-            Sign::Runs if !run.cancelling => ("cancel", "Cancel the run"),
-            Sign::Runs => ("force", "End jobs with always(), too"),
+            Sign::Runs if !run.cancelling => ("cancel", "Cancel run"),
+            Sign::Runs => ("force", "Force cancel, including always() jobs"),
             Sign::Failed | Sign::Cancelled if run.event_name != "import" => {
-                ("retry", "Retry what failed")
+                ("retry", "Re-run failed jobs")
             }
             _ => return html! {},
         };
@@ -69,8 +69,9 @@ impl Visitor<'_> {
         };
         // It comes in the place of a button, and must not take the second half of a double click.
         let first = match sign(run) {
-            Sign::Runs if run.cancelling || run.retries > 0 => Some("Stop it…"),
-            Sign::Cancelled => Some("Go on with it…"),
+            Sign::Runs if run.cancelling => Some("Force cancel…"),
+            Sign::Runs if run.retries > 0 => Some("Cancel run…"),
+            Sign::Cancelled => Some("Re-run…"),
             _ => None,
         };
         html! {
@@ -83,7 +84,7 @@ impl Visitor<'_> {
     pub(super) async fn cancel(&self, run_id: u64, force: bool) -> Result<Response, Status> {
         let request = v1::CancelRunRequest {
             run_id,
-            reason: "on the page".to_owned(),
+            reason: "requested in the web UI".to_owned(),
             force,
             ..Default::default()
         };
@@ -112,7 +113,7 @@ pub(super) fn row(run: &v1::Run, with_project: bool) -> Html {
         li id={ "run-" (run.run_id) } {
             (sign(run))
             div {
-                a.name href={ "/runs/" (run.run_id) } { (either(&run.title, either(&run.name, "a run"))) }
+                a.name href={ "/runs/" (run.run_id) } { (either(&run.title, either(&run.name, "Untitled run"))) }
                 p.facts {
                     span { "run-" (run.run_id) }
                     @if with_project { span { (run.project) } }
@@ -129,7 +130,7 @@ pub(super) fn facts(run: &v1::Run) -> Html {
     html! {
         (place(&run.r#ref, &run.sha))
         span { (run.event_name) @if !run.actor.is_empty() { " by " bdi { (run.actor) } } }
-        @if !run.part.is_empty() { span { "only " bdi { (run.part) } } }
-        @if run.cancelling && sign(run) == Sign::Runs { span { "is being cancelled" } }
+        @if !run.part.is_empty() { span { "Partial run: " bdi { (run.part) } } }
+        @if run.cancelling && sign(run) == Sign::Runs { span { "Cancelling" } }
     }
 }

@@ -173,7 +173,10 @@ impl Insights {
                 Ok(true) => continue,
                 Ok(false) => seen = Some(now),
                 Err(status) => {
-                    tracing::warn!(why = status.message(), "logs are not indexed for now")
+                    tracing::warn!(
+                        why = status.message(),
+                        "cannot update the log search index; will retry"
+                    )
                 }
             }
             tokio::time::sleep(PERIOD).await;

@@ -32,7 +32,9 @@ impl Insights {
         wanted: &v1::SearchLogsRequest,
     ) -> Result<v1::SearchLogsResponse, Status> {
         let query = Query::read(&wanted.query).ok_or_else(|| {
-            Status::invalid_argument("say a word to look for, in at most 500 bytes")
+            Status::invalid_argument(
+                "invalid query: expected at least one word to search for and at most 500 bytes",
+            )
         })?;
         // The run and the log in which it goes on, and where: bytes, and lines before them.
         let token: Result<Vec<u64>, _> =
@@ -42,7 +44,7 @@ impl Insights {
             Ok(&[run, job, attempt, stream, offset, lines @ ..0x1_0000_0000]) => {
                 (run, [job, attempt, stream], (offset, lines))
             }
-            Ok(_) | Err(_) => return Err(Status::invalid_argument("`page_token` is none of ours")),
+            Ok(_) | Err(_) => return Err(Status::invalid_argument("invalid `page_token`")),
         };
         let size = if wanted.page_size == 0 {
             HITS_USUAL
