@@ -22,19 +22,19 @@ pub struct Event<'a> {
 /// Why an event does not start a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoMatch {
-    #[error("it does not run on `{0}`")]
+    #[error("the workflow has no `{0}` trigger")]
     Event(String),
-    #[error("it does not run on the activity `{0}`")]
+    #[error("the workflow is not triggered by the activity type `{0}`")]
     Activity(String),
-    #[error("its filter of branches leaves out `{0}`")]
+    #[error("the workflow's branch filter excludes `{0}`")]
     Branch(String),
-    #[error("only a tag starts it by a push, and `{0}` is a branch")]
+    #[error("the workflow's `push` trigger only matches tags, and `{0}` is a branch")]
     NoTag(String),
-    #[error("its filter of tags leaves out `{0}`")]
+    #[error("the workflow's tag filter excludes `{0}`")]
     Tag(String),
-    #[error("its filter of paths leaves out all that changed")]
+    #[error("the workflow's path filter excludes all changed files")]
     Paths,
-    #[error("it does not run after `{0}`")]
+    #[error("the workflow's `workflow_run` trigger does not list `{0}`")]
     Workflow(String),
 }
 

@@ -67,7 +67,7 @@ fn collect_texts(value: &Value, texts: &mut Vec<String>) {
 /// A sentence for the author of the matrix.
 pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     let Value::Object(matrix) = matrix else {
-        return Err(format!("the matrix is {}, want an object", describe(matrix)));
+        return Err(format!("the matrix must be an object, found {}", describe(matrix)));
     };
     let mut vectors: Vec<(&str, &[Value])> = Vec::new();
     let (mut include, mut exclude) = (Vec::new(), Vec::new());
@@ -78,24 +78,24 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
             _ => {
                 let Value::Array(items) = value else {
                     let what = describe(value);
-                    return Err(format!("the matrix vector `{key}` is {what}, want an array"));
+                    return Err(format!("matrix variable `{key}` must be an array, found {what}"));
                 };
                 if items.items().is_empty() {
-                    return Err(format!("the matrix vector `{key}` has no values"));
+                    return Err(format!("matrix variable `{key}` has no values"));
                 }
                 vectors.push((key, items.items()));
             }
         }
     }
     if vectors.is_empty() && include.is_empty() {
-        return Err("the matrix has neither a vector nor an `include`".to_owned());
+        return Err("the matrix requires at least one variable or an `include`".to_owned());
     }
     let mut legs =
         product(&vectors, if exclude.is_empty() { MATRIX_LEGS_MAX } else { PRODUCT_MAX })?;
     for filter in &exclude {
         for (key, _) in filter.entries() {
             if !vectors.iter().any(|(vector, _)| vector.eq_ignore_ascii_case(key)) {
-                return Err(format!("`exclude` names `{key}`, which is no vector of the matrix"));
+                return Err(format!("`exclude` refers to unknown matrix variable `{key}`"));
             }
         }
         legs.retain(|leg| !matches(leg, filter));
@@ -107,15 +107,22 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     Ok(legs)
 }
 
-fn describe(value: &Value) -> String {
-    format!("of the kind {}", value.kind())
+const fn describe(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "an array",
+        Value::Object(_) => "an object",
+    }
 }
 
 fn filters(name: &str, value: &Value) -> Result<Vec<Object>, String> {
     let items = match value {
         Value::Array(items) => items.items(),
         Value::Null => &[],
-        _ => return Err(format!("`{name}` is {}, want an array", describe(value))),
+        _ => return Err(format!("`{name}` must be an array, found {}", describe(value))),
     };
     let mut values = 0;
     let entries = items.iter().map(|item| match item {
@@ -129,7 +136,7 @@ fn filters(name: &str, value: &Value) -> Result<Vec<Object>, String> {
             }
             Ok((**object).clone())
         }
-        _ => Err(format!("an entry of `{name}` is {}, want an object", describe(item))),
+        _ => Err(format!("an entry of `{name}` must be an object, found {}", describe(item))),
     });
     entries.collect()
 }
@@ -139,7 +146,7 @@ fn too_many(max: usize) -> String {
 }
 
 fn too_many_keys() -> String {
-    format!("a combination of the matrix has more than {KEYS_MAX} keys")
+    format!("a matrix combination has more than {KEYS_MAX} keys")
 }
 
 /// Every combination of the vectors; none where there are no vectors.
@@ -254,10 +261,10 @@ mod tests {
         };
         let with = |name: &str, entries: Vec<serde_json::Value>| json!({"a": [1], name: entries});
         for (matrix, why) in [
-            (keys(257, json!([1])), "a combination of the matrix has more than 256 keys"),
+            (keys(257, json!([1])), "a matrix combination has more than 256 keys"),
             (
                 with("include", vec![keys(256, json!(1))]),
-                "a combination of the matrix has more than 256 keys",
+                "a matrix combination has more than 256 keys",
             ),
             (
                 with("include", vec![keys(250, json!(1)); 81]),

@@ -42,7 +42,7 @@ impl JobSpec {
                 // What an expression says of itself may hold a secret.
                 let value = interpolate(&text.value, &contexts, &Nothing).map_err(|_| {
                     let (file, line, column) = (&scope.file, text.line, text.column);
-                    format!("{file}:{line}:{column}: the secret `{name}` cannot be evaluated")
+                    format!("{file}:{line}:{column}: cannot evaluate secret `{name}`")
                 })?;
                 let value = value.to_text();
                 // An empty secret is none, as on GitHub.
@@ -99,6 +99,6 @@ mod tests {
         let secrets = vec![scope(&[("a", "${{ fromJSON('{') }}")])];
         let bad = JobSpec { secrets, ..JobSpec::default() };
         let told = bad.visible_secrets(&run).unwrap_err();
-        assert_eq!(told, "ci.yml:3:5: the secret `a` cannot be evaluated");
+        assert_eq!(told, "ci.yml:3:5: cannot evaluate secret `a`");
     }
 }

@@ -18,15 +18,15 @@ const CONTEXTS: &str = "/contexts";
 /// Why a spec cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum StoredSpecError {
-    #[error("it is no spec")]
+    #[error("invalid job spec")]
     Json(#[from] serde_json::Error),
-    #[error("`{place}` names no blob")]
+    #[error("invalid blob digest at `{place}` in the job spec")]
     Digest {
         place: String,
         #[source]
         source: ParseDigestError,
     },
-    #[error("it has no place `{0}`")]
+    #[error("the job spec has no field `{0}`")]
     Place(String),
 }
 

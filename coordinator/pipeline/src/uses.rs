@@ -161,15 +161,15 @@ impl fmt::Display for RemoteAction {
 /// Why a text names no action.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionReferenceError {
-    #[error("`{0}` names no action")]
+    #[error("invalid action reference `{0}`")]
     Shape(String),
-    #[error("`{0}` names no commit, branch or tag")]
+    #[error("action reference `{0}` has no commit, branch or tag")]
     NoReference(String),
-    #[error("`{0}` is no name of a repository")]
+    #[error("invalid repository name `{0}`")]
     Repository(String),
-    #[error("`{0}` is no name of a commit, branch or tag")]
+    #[error("invalid commit, branch or tag `{0}`")]
     Reference(String),
-    #[error("the path `{0}` leaves the repository")]
+    #[error("path `{0}` points outside the repository")]
     Path(String),
 }
 
@@ -178,14 +178,14 @@ impl ParseActionReferenceError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape(_) | Self::Repository(_) | Self::Path(_) => {
-                "want `{org}/{repo}[/path]@ref`, as in `actions/checkout@v4`, or `./path`"
+                "expected `{org}/{repo}[/path]@ref`, as in `actions/checkout@v4`, or `./path`"
             }
             Self::NoReference(text) if text.starts_with('.') => {
-                "a folder of this repository begins with `./`"
+                "the path of a local action must start with `./`"
             }
-            Self::NoReference(_) => "say which version, as in `actions/checkout@v4`",
+            Self::NoReference(_) => "add a version, as in `actions/checkout@v4`",
             Self::Reference(_) => {
-                "want what git takes, as in `v4`, `main` or 40 hexadecimal digits"
+                "expected a tag, branch or commit, such as `v4`, `main` or a 40-character SHA"
             }
         }
     }
@@ -349,20 +349,23 @@ mod tests {
     #[test]
     fn what_names_no_action_is_told_why() {
         for (text, wanted) in [
-            ("", "`` names no action"),
-            ("checkout", "`checkout` names no action"),
-            ("checkout@v4", "`checkout@v4` names no action"),
-            ("$$docker://alpine:3.8", "`$$docker://alpine:3.8` names no commit, branch or tag"),
-            ("a/b@c@d", "`a/b@c@d` names no action"),
-            ("a/b", "`a/b` names no commit, branch or tag"),
-            ("a/b@", "`a/b@` names no commit, branch or tag"),
-            ("a/..@v1", "`a/..` is no name of a repository"),
-            ("a/-b@v1", "`a/-b` is no name of a repository"),
-            ("a/b/../../c@v1", "the path `../../c` leaves the repository"),
-            ("$/../c", "the path `../c` leaves the repository"),
-            ("a/b@../../c", "`../../c` is no name of a commit, branch or tag"),
-            ("a/b@--upload-pack=x", "`--upload-pack=x` is no name of a commit, branch or tag"),
-            ("a/b@v1 ", "`v1 ` is no name of a commit, branch or tag"),
+            ("", "invalid action reference ``"),
+            ("checkout", "invalid action reference `checkout`"),
+            ("checkout@v4", "invalid action reference `checkout@v4`"),
+            (
+                "$$docker://alpine:3.8",
+                "action reference `$$docker://alpine:3.8` has no commit, branch or tag",
+            ),
+            ("a/b@c@d", "invalid action reference `a/b@c@d`"),
+            ("a/b", "action reference `a/b` has no commit, branch or tag"),
+            ("a/b@", "action reference `a/b@` has no commit, branch or tag"),
+            ("a/..@v1", "invalid repository name `a/..`"),
+            ("a/-b@v1", "invalid repository name `a/-b`"),
+            ("a/b/../../c@v1", "path `../../c` points outside the repository"),
+            ("$/../c", "path `../c` points outside the repository"),
+            ("a/b@../../c", "invalid commit, branch or tag `../../c`"),
+            ("a/b@--upload-pack=x", "invalid commit, branch or tag `--upload-pack=x`"),
+            ("a/b@v1 ", "invalid commit, branch or tag `v1 `"),
         ] {
             let error = text.parse::<ActionReference>().unwrap_err();
             assert_eq!(error.to_string(), wanted);

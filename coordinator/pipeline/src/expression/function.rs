@@ -215,7 +215,7 @@ fn join(
 pub(super) fn from_json(text: &str) -> Result<Value, ExpressionError> {
     let parsed = super::json::read(text).map_err(|error| {
         let message = if text.trim().is_empty() {
-            "fromJSON: the text is empty, want JSON".to_owned()
+            "fromJSON: expected JSON, found an empty string".to_owned()
         } else {
             format!("fromJSON: {error}")
         };

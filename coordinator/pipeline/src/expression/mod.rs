@@ -78,7 +78,7 @@ impl World for Nothing {
     }
 
     fn hash_files(&self, _: &[String]) -> Result<String, String> {
-        Err("`hashFiles` needs the files, which only a step has".to_owned())
+        Err("`hashFiles` is only available in steps".to_owned())
     }
 }
 
@@ -201,7 +201,7 @@ pub fn interpolate(
             }
         }
         if whole.len() > TEMPLATE_BYTES_MAX {
-            let message = format!("the text is longer than {TEMPLATE_BYTES_MAX} bytes");
+            let message = format!("the string is longer than {TEMPLATE_BYTES_MAX} bytes");
             return Err(ExpressionError::evaluation(message));
         }
     }
@@ -269,7 +269,8 @@ pub fn entries(
         return Ok(vec![(interpolate(name, contexts, world)?.to_text(), value.to_text())]);
     }
     let Value::Object(object) = &value else {
-        let message = format!("{} cannot be inserted, want an object", value.kind());
+        let message =
+            format!("the value of `${{{{ insert }}}}` must be an object, found {}", value.kind());
         return Err(ExpressionError::evaluation(message));
     };
     Ok(object.entries().map(|(name, value)| (name.to_owned(), value.to_text())).collect())

@@ -2,6 +2,10 @@
 
 use super::error::{ErrorKind, ExpressionError};
 
+/// Error messages for which the parser has a hint.
+pub(crate) const UNCLOSED: &str = "`${{` has no closing `}}`";
+pub(crate) const EMPTY: &str = "nothing between `${{` and `}}`";
+
 /// A piece of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Piece<'a> {
@@ -42,13 +46,11 @@ pub(crate) fn pieces(text: &str) -> Result<Vec<Piece<'_>>, ExpressionError> {
         let start = before + rest[..at].chars().count() + 3;
         let body = &rest[at + 3..];
         let Some(end) = end_of_expression(body) else {
-            let message = "the expression is not closed: `${{` without `}}`";
-            return Err(ExpressionError::new(ErrorKind::Lexing, start - 3, message));
+            return Err(ExpressionError::new(ErrorKind::Lexing, start - 3, UNCLOSED));
         };
         let source = &body[..end];
         if source.trim().is_empty() {
-            let message = "an expression was expected between `${{` and `}}`";
-            return Err(ExpressionError::new(ErrorKind::Parsing, start - 3, message));
+            return Err(ExpressionError::new(ErrorKind::Parsing, start - 3, EMPTY));
         }
         pieces.push(Piece::Expression { source, start });
         before = start + source.chars().count() + 2;

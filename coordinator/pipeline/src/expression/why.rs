@@ -114,13 +114,13 @@ fn shown(value: &Value, shows: bool) -> String {
             let items = array.items().iter().take(VALUE_BYTES_MAX).map(Value::to_text);
             format!("[{}]", Vec::from_iter(items).join(", "))
         }
-        Value::Array(_) => return "a list".to_owned(),
+        Value::Array(_) => return "an array".to_owned(),
         Value::String(text) if text.is_empty() => return "empty".to_owned(),
         // As it is not the same as `true`, and is true even where it says `false`.
         Value::String(text) if matches!(&**text, "true" | "false") => {
-            return format!("the text `{text}`");
+            return format!("the string `{text}`");
         }
-        Value::Bool(truth) if shows => return format!("the switch `{truth}`"),
+        Value::Bool(truth) if shows => return format!("the boolean `{truth}`"),
         Value::String(_) if !shows => return "not empty".to_owned(),
         value => value.to_text(),
     };
@@ -153,7 +153,7 @@ mod tests {
                 "`github.event_name` is `push`; `inputs.none` is empty",
             ),
             ("!(inputs.none || inputs.dry || inputs.go)", "`inputs.dry` is `true`"),
-            ("inputs.go == true", "`inputs.go` is the text `true`"),
+            ("inputs.go == true", "`inputs.go` is the string `true`"),
             (
                 "github.event.pull_request.draft == true",
                 "`github.event.pull_request.draft` is not set",
@@ -170,7 +170,7 @@ mod tests {
                 "inputs.token == github.ref",
                 "`inputs.token` is not empty; `github.ref` is `refs/heads/topic`",
             ),
-            ("inputs.dry == 'true'", "`inputs.dry` is the switch `true`"),
+            ("inputs.dry == 'true'", "`inputs.dry` is the boolean `true`"),
             ("inputs.token > 5", "`inputs.token` is not empty"),
             ("startsWith(inputs.result, 'x')", "`inputs.result` is not empty"),
             ("!inputs.token", "`inputs.token` is not empty"),

@@ -10,7 +10,8 @@ use crate::job::Text;
 use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
 
 /// What an action has at least.
-const SHAPE: &str = "an action has at least `runs`, as in `runs: {using: node24, main: index.js}`";
+const SHAPE: &str =
+    "an action requires at least `runs`, as in `runs: {using: node24, main: index.js}`";
 
 /// What runs JavaScript actions. All of them run on the one node that the agent has.
 const NODES: &[&str] = &["node12", "node16", "node20", "node24"];
@@ -37,8 +38,9 @@ pub fn check_action(file: &str, text: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diag
 fn check_references(reader: &mut Reader<'_>, action: &Action) {
     let inputs = Vec::from_iter(action.inputs.iter().map(|input| input.name.as_str()));
     for (place, name) in lint::unknown(reader, 0, "inputs", &inputs) {
-        let hint =
-            reader.did_you_mean(&name, &inputs).unwrap_or_else(|| "add it to `inputs`".to_owned());
+        let hint = reader
+            .did_you_mean(&name, &inputs)
+            .unwrap_or_else(|| "declare the input in `inputs`".to_owned());
         reader.warning(place, format!("the action has no input `{name}`"), hint);
     }
     if let Runs::Composite { steps } = &action.runs {
@@ -85,8 +87,7 @@ fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
 fn description(reader: &mut Reader<'_>, of: &Node) {
     let said = of.member("description");
     if let Some(node) = said.filter(|node| node.text().is_some_and(|text| text.contains("${{"))) {
-        let message =
-            "GitHub refuses an action whose `description` names a context within `${{ }}`";
+        let message = "GitHub rejects an action whose `description` uses a context inside `${{ }}`";
         reader.warning(node.place, message, "write the example without the braces");
     }
 }
@@ -97,13 +98,13 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
         return inputs;
     }
     for (key, value) in reader.mapping(node, "`inputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the input's name") else { continue };
+        let Some(name) = reader.name(key, "the input name") else { continue };
         if !names.insert(&name) {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
         let mut input = ActionInput { name, default: None, deprecation: None };
         if !value.is_null() {
-            let what = format!("the input `{}`", input.name);
+            let what = format!("input `{}`", input.name);
             let Some(entries) = reader.mapping(value, &what) else { continue };
             description(reader, value);
             // As the runner does, which looks for these in any case.
@@ -127,8 +128,8 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
         return outputs;
     }
     for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the output's name") else { continue };
-        if value.is_null() || reader.mapping(value, &format!("the output `{name}`")).is_none() {
+        let Some(name) = reader.name(key, "the output name") else { continue };
+        if value.is_null() || reader.mapping(value, &format!("output `{name}`")).is_none() {
             continue;
         }
         description(reader, value);
@@ -152,8 +153,8 @@ fn runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
         "docker" => docker_runs(reader, node),
         name if NODES.contains(&name) => node_runs(reader, node, name[4..].parse().ok()?),
         _ => {
-            let message = format!("`{name}` runs no action");
-            let hint = "want `node24`, `node20`, `composite` or `docker`";
+            let message = format!("unsupported value `{name}` for `using`");
+            let hint = "expected `node24`, `node20`, `composite` or `docker`";
             reader.error_with(using.place, message, hint);
             None
         }
@@ -174,7 +175,11 @@ fn node_runs(reader: &mut Reader<'_>, node: &Node, release: u32) -> Option<Runs>
     let known = ["using", "main", "pre", "pre-if", "post", "post-if"];
     let fields = reader.fields(node, "`runs` of a JavaScript action", &known, &[])?;
     let Some(main) = fields.get("main") else {
-        reader.error_with(node.place, "`main` is missing in `runs`", "it names the script");
+        reader.error_with(
+            node.place,
+            "`main` is missing in `runs`",
+            "set `main` to the script to run",
+        );
         return None;
     };
     let main = reader.name(main, "`main`")?;
@@ -185,9 +190,9 @@ fn docker_runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
     const STAGES: [&str; 2] = ["pre-entrypoint", "post-entrypoint"];
     let known = ["using", "image", "entrypoint", "args", "env", "pre-if", "post-if"];
     let known = [&known[..], &STAGES].concat();
-    let fields = reader.fields(node, "`runs` of an action that is an image", &known, &[])?;
+    let fields = reader.fields(node, "`runs` of a Docker action", &known, &[])?;
     let Some(image) = fields.get("image") else {
-        let hint = "want `Dockerfile` or `docker://IMAGE`";
+        let hint = "expected `Dockerfile` or `docker://IMAGE`";
         reader.error_with(node.place, "`image` is missing in `runs`", hint);
         return None;
     };

@@ -17,8 +17,8 @@ pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call>
     let node = fields.get("uses")?;
     let workflow = reader.name(node, "`uses`")?;
     if resolve("", &workflow).is_none() {
-        let hint = "want `./.github/workflows/FILE.yml`, or `{org}/{repo}/PATH/FILE.yml@ref`";
-        reader.error_with(node.place, format!("`{workflow}` names no workflow"), hint);
+        let hint = "expected `./.github/workflows/FILE.yml` or `{org}/{repo}/PATH/FILE.yml@ref`";
+        reader.error_with(node.place, format!("invalid workflow reference `{workflow}`"), hint);
         return None;
     }
     let with = fields.get("with").map(|node| given(reader, node, allowed::JOB));
@@ -76,8 +76,12 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
     let mut errors = Vec::new();
     let mut tell = |at: &Text, message, hint| errors.push(told_at(file, at, message, hint));
     let Some(trigger) = called.on.iter().find(|trigger| trigger.event == "workflow_call") else {
-        let message = format!("`{name}` cannot be called");
-        tell(&call.workflow, message, Some("give it `on: workflow_call`".to_owned()));
+        let message = format!("`{name}` is not a reusable workflow");
+        tell(
+            &call.workflow,
+            message,
+            Some("add `on: workflow_call` to the called workflow".to_owned()),
+        );
         return errors;
     };
     for (given, text) in &call.with {
@@ -87,12 +91,16 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
                     InputKind::Boolean => "`true` or `false`",
                     _ => "a number",
                 };
-                tell(text, format!("`{given}` is `{}`, want {wanted}", text.value), None);
+                tell(
+                    text,
+                    format!("input `{given}` must be {wanted}, found `{}`", text.value),
+                    None,
+                );
             }
             Some(_) => (),
             None => {
                 let known: Vec<&str> = trigger.inputs.iter().map(|i| i.name.as_str()).collect();
-                let message = format!("`{name}` takes no input `{given}`");
+                let message = format!("input `{given}` is not defined in `{name}`");
                 tell(text, message, Some(meant(given, &known)));
             }
         }
@@ -102,8 +110,8 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
     };
     for input in trigger.inputs.iter().filter(|input| input.required) {
         if !is_given(&input.name, &call.with) {
-            let message = format!("`{name}` wants the input `{}`", input.name);
-            tell(&call.workflow, message, Some("give it under `with`".to_owned()));
+            let message = format!("`{name}` requires input `{}`", input.name);
+            tell(&call.workflow, message, Some("pass the input in `with`".to_owned()));
         }
     }
     check_secrets(call, trigger, &mut tell);
@@ -124,14 +132,14 @@ fn check_secrets(
     for (secret, text) in given {
         if !trigger.secrets.iter().any(|(known, _)| fold_case(known) == fold_case(secret)) {
             let known: Vec<&str> = trigger.secrets.iter().map(|(name, _)| name.as_str()).collect();
-            let message = format!("`{name}` takes no secret `{secret}`");
+            let message = format!("secret `{secret}` is not defined in `{name}`");
             tell(text, message, Some(meant(secret, &known)));
         }
     }
     for (secret, _) in trigger.secrets.iter().filter(|(_, required)| *required) {
         if !given.iter().any(|(known, _)| fold_case(known) == fold_case(secret)) {
-            let message = format!("`{name}` wants the secret `{secret}`");
-            let hint = "give it under `secrets`, or say `secrets: inherit`";
+            let message = format!("`{name}` requires secret `{secret}`");
+            let hint = "pass the secret in `secrets`, or set `secrets: inherit`";
             tell(&call.workflow, message, Some(hint.to_owned()));
         }
     }
@@ -143,7 +151,8 @@ pub(super) fn told_at(file: &str, at: &Text, message: String, hint: Option<Strin
 }
 
 fn meant(name: &str, known: &[&str]) -> String {
-    did_you_mean(name, known).unwrap_or_else(|| format!("it knows {}", list(known.iter().copied())))
+    did_you_mean(name, known)
+        .unwrap_or_else(|| format!("defined names: {}", list(known.iter().copied())))
 }
 
 /// Whether an input may have this value. What is computed is looked at when it is known.

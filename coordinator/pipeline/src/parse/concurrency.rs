@@ -20,7 +20,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
     let known = ["group", "cancel-in-progress", "queue"];
     let fields = reader.fields(node, "`concurrency`", &known, &[])?;
     let Some(group) = fields.get("group") else {
-        let hint = "`group: NAME` says who waits for whom";
+        let hint = "set `group: NAME`; runs or jobs in the same group run one at a time";
         reader.error_with(node.place, "`group` is missing in `concurrency`", hint);
         return None;
     };
@@ -41,8 +41,8 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
         if queue.as_ref().is_some_and(|it| it.value == "max") && cancels.is_some_and(always) {
             reader.error_with(
                 node.place,
-                "`queue: max` contradicts `cancel-in-progress: true`",
-                "where everybody goes on in turn, nobody is cancelled",
+                "`queue: max` cannot be combined with `cancel-in-progress: true`",
+                "`queue: max` makes runs or jobs wait in order instead of cancelling them",
             );
         }
     }
@@ -54,7 +54,7 @@ fn group(reader: &mut Reader<'_>, node: &Node, what: &str, allowed: Allowed) -> 
     let chars = group.value.chars().count();
     if chars > GROUP_CHARS_MAX && !has_expression(&group.value) {
         let message =
-            format!("{what} has {chars} characters, at most {GROUP_CHARS_MAX} are allowed");
+            format!("{what} is too long: {chars} characters, the limit is {GROUP_CHARS_MAX}");
         reader.error(node.place, message);
     }
     Some(group)

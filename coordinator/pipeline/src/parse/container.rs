@@ -36,14 +36,14 @@ pub(super) fn services(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Con
     let (mut services, mut names) = (Vec::new(), Names::default());
     let known = [&KNOWN[..], &OF_SERVICES].concat();
     for (key, value) in reader.mapping(node, "`services`").unwrap_or_default() {
-        let Some(name) = reader.name(key, "the service's name") else { continue };
+        let Some(name) = reader.name(key, "the service name") else { continue };
         if !names.insert(&name) {
-            reader.error(key.place, format!("the service `{name}` is already defined"));
+            reader.error(key.place, format!("service `{name}` is already defined"));
         }
         let service = match value.kind {
             Kind::Mapping(_) => mapping(reader, value, "a service", &known),
             _ => {
-                let image = reader.full_text(value, "the service's image", allowed::JOB);
+                let image = reader.full_text(value, "the service image", allowed::JOB);
                 image.map(|image| Container { image, ..Container::default() })
             }
         };

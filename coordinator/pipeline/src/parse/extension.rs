@@ -25,7 +25,7 @@ const STEP_KEYS: &[&str] = &["cache", "mounts"];
 const GITHUB_FOLDER: &str = ".github/workflows/";
 
 /// The warning of `x-steading` in a file that GitHub would read.
-pub const NOT_FOR_GITHUB: &str = "GitHub refuses a workflow with `x-steading`";
+pub const NOT_FOR_GITHUB: &str = "GitHub rejects a workflow that contains `x-steading`";
 
 /// Most retries that a job may ask for.
 const RETRIES_MAX: u32 = 10;
@@ -42,7 +42,8 @@ fn fields<'n>(
 ) -> Option<Fields<'n>> {
     let is_told = reader.warnings.iter().any(|one| one.message == NOT_FOR_GITHUB);
     if reader.file.contains(GITHUB_FOLDER) && !is_told {
-        let hint = "where this one is to run there too, say it in `.steading/overlay.yml`";
+        let hint =
+            "to run this workflow on GitHub too, move these settings to `.steading/overlay.yml`";
         reader.warning(node.place, NOT_FOR_GITHUB, hint);
     }
     reader.fields(node, "`x-steading`", known, later)
@@ -107,8 +108,8 @@ fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut Pars
         if job.job.environment.is_none() {
             reader.error_with(
                 node.place,
-                "`release` says what a job deploys, and this one has no `environment`",
-                "as in `environment: production`",
+                "`release` requires the job to have an `environment` to deploy to",
+                "for example, `environment: production`",
             );
         }
     }
@@ -130,7 +131,7 @@ fn deadline_ms(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u64> {
     let seconds = node.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
     let ms = seconds.and_then(|seconds| seconds.checked_mul(1_000));
     if ms.is_none() {
-        reader.error(node.place, "`deadline` is a time: `30m`, `24h` or `7d`");
+        reader.error(node.place, "`deadline` must be a duration, such as `30m`, `24h` or `7d`");
     }
     ms
 }
@@ -140,7 +141,7 @@ fn retries(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u32> {
     let number: Option<u32> = node.text().and_then(|text| text.parse().ok());
     let retries = number.filter(|number| *number <= RETRIES_MAX);
     if retries.is_none() {
-        reader.error(node.place, format!("`retry` is a whole number from 0 to {RETRIES_MAX}"));
+        reader.error(node.place, format!("`retry` must be an integer from 0 to {RETRIES_MAX}"));
     }
     retries
 }
@@ -157,13 +158,13 @@ pub(super) fn apply_to_step(reader: &mut Reader<'_>, node: &Node, step: &mut Ste
 fn priority(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<i32> {
     let node = fields.get("priority")?;
     let Some(number) = node.text().and_then(|text| text.parse::<i32>().ok()) else {
-        reader.error(node.place, "`priority` is a whole number");
+        reader.error(node.place, "`priority` must be an integer");
         return None;
     };
     let priority = number.clamp(-PRIORITY_MAX, PRIORITY_MAX);
     if priority != number {
-        let message = format!("`priority` {number} counts as {priority}");
-        let hint = "each step is worth a minute of waiting, and an hour is the most";
+        let message = format!("`priority` {number} is out of range and is treated as {priority}");
+        let hint = "each priority point counts as one minute of queue time, up to one hour";
         reader.warning(node.place, message, hint);
     }
     Some(priority)
@@ -177,13 +178,17 @@ fn resources(reader: &mut Reader<'_>, node: &Node, before: Resources) -> Resourc
     if let Some(node) = fields.get("cpu") {
         match node.text().as_deref().and_then(cpu_milli) {
             Some(cpu_milli) => resources.cpu_milli = cpu_milli,
-            None => reader.error(node.place, "`cpu` is a number of cores: `2`, `0.5` or `500m`"),
+            None => reader
+                .error(node.place, "`cpu` must be a number of cores, such as `2`, `0.5` or `500m`"),
         }
     }
     if let Some(node) = fields.get("memory") {
         match node.text().as_deref().and_then(memory_mib) {
             Some(memory_mib) => resources.memory_mib = memory_mib,
-            None => reader.error(node.place, "`memory` is a number with a unit: `512MiB`, `4GiB`"),
+            None => reader.error(
+                node.place,
+                "`memory` must be a number with a unit, such as `512MiB` or `4GiB`",
+            ),
         }
     }
     resources
@@ -242,14 +247,18 @@ fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
     let is_known = |tool: &String| tool.starts_with('/') || TOOL_MANAGERS.contains(&tool.as_str());
     if let Some(tool) = tools.iter().find(|tool| !is_known(tool)) {
         let place = fields.get("tools").map_or(node.place, |node| node.place);
-        reader.error(place, format!("the tool `{tool}` is no absolute path"));
+        reader.error(
+            place,
+            format!("tool `{tool}` must be an absolute path, `nvm`, `pyenv` or `rustup`"),
+        );
     }
     let whole = fields.get("inputs").is_none();
     if whole && fields.get("outputs").is_some() {
         reader.error_with(
             node.place,
-            "`cache` has `outputs`, but no `inputs`",
-            "`inputs: []` for a step that reads nothing, `inputs: ['**']` for one that reads all",
+            "`cache` has `outputs` but no `inputs`",
+            "set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the \
+             whole workspace",
         );
     }
     let network_max_age_s = fields.get("network").and_then(|node| network(reader, node));
@@ -287,12 +296,13 @@ fn check_patterns(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, patt
         let path = pattern.strip_prefix(['!', '?']).unwrap_or(pattern);
         let leaves = path.split('/').any(|part| part == "..");
         if path.is_empty() || path.starts_with('/') || leaves {
-            let message = format!("the pattern `{pattern}` in `{name}` leaves the workspace");
-            reader.error_with(place, message, "want a path relative to the workspace");
+            let message = format!("pattern `{pattern}` in `{name}` points outside the workspace");
+            reader.error_with(place, message, "use a path relative to the workspace");
         }
         if name == "inputs" && pattern.starts_with('?') {
-            let message = format!("`{pattern}`: only `outputs` can be optional");
-            reader.error_with(place, message, "an input that is missing is simply not there");
+            let message =
+                format!("invalid input `{pattern}`: only `outputs` can be marked optional");
+            reader.error_with(place, message, "remove the `?`; a missing input is not an error");
         }
     }
 }
@@ -305,7 +315,7 @@ fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
     let age = fields.get("max-age")?;
     let seconds = age.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
     if seconds.is_none() {
-        reader.error(age.place, "`max-age` is a time: `30m`, `24h` or `7d`");
+        reader.error(age.place, "`max-age` must be a duration, such as `30m`, `24h` or `7d`");
     }
     seconds
 }
@@ -320,7 +330,7 @@ pub(super) fn check_cached_steps(
         for step in &job.steps {
             let Some(cache) = &step.spec.cache else { continue };
             if !matches!(step.spec.kind, StepKind::Run { .. }) {
-                let message = "`cache` belongs to a step with `run`, this one `uses` an action";
+                let message = "`cache` can only be set on a `run` step, not on a `uses` step";
                 reader.error(step.place, message);
             }
             let named: BTreeSet<String> =
@@ -331,8 +341,12 @@ pub(super) fn check_cached_steps(
             if !missing.is_empty() {
                 reader.error_with(
                     step.place,
-                    format!("this cached step sees {}", list(missing.into_iter())),
-                    "name the secrets in `cache.secrets`, or keep them out of its `env`",
+                    format!(
+                        "this cached step can read undeclared secrets: {}",
+                        list(missing.into_iter())
+                    ),
+                    "list the secrets in `cache.secrets`, or remove them from the step's \
+                     environment",
                 );
             }
         }
@@ -352,13 +366,13 @@ pub(super) fn apply_overlay(
     }
     let Some(sections) = reader.mapping(overlay, "the overlay") else { return };
     for (key, section) in sections {
-        let Some(name) = reader.name(key, "the file's name") else { continue };
+        let Some(name) = reader.name(key, "the file name") else { continue };
         if !is_same_file(&name, file) {
             // People keep anchors under such keys.
             if !is_yaml(&name) && !name.starts_with("x-") {
                 reader.warning(
                     key.place,
-                    format!("`{name}` is no workflow's file: this is not used"),
+                    format!("`{name}` is not a workflow file, so this section is ignored"),
                     SECTIONS,
                 );
             }
@@ -386,20 +400,21 @@ pub(super) fn check_sections(
     let sections =
         Some(overlay).filter(|it| !it.is_null()).and_then(|it| reader.mapping(it, "the overlay"));
     for (key, _) in sections.unwrap_or_default() {
-        let Some(name) = reader.name(key, "the file's name") else { continue };
+        let Some(name) = reader.name(key, "the file name") else { continue };
         if is_yaml(&name) && !files.iter().any(|file| is_same_file(&name, file)) && !exists(&name) {
             let known: Vec<&str> = files.iter().map(String::as_str).collect();
             let hint = crate::did_you_mean(&name, &known).unwrap_or_else(|| SECTIONS.to_owned());
             reader.warning(
                 key.place,
-                format!("there is no workflow `{name}`: this is not used"),
+                format!("workflow `{name}` not found, so this section is ignored"),
                 hint,
             );
         }
     }
 }
 
-const SECTIONS: &str = "the overlay's first keys are files, as `.github/workflows/ci.yml:`";
+const SECTIONS: &str =
+    "the overlay's top-level keys are workflow paths, such as `.github/workflows/ci.yml:`";
 
 /// The overlay names files as the repository does; the pipeline may have been
 /// given by another path to the same.
@@ -410,9 +425,9 @@ fn is_same_file(name: &str, file: &str) -> bool {
 }
 
 fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [ParsedJob]) {
-    let Some(name) = reader.name(key, "the job's key") else { return };
+    let Some(name) = reader.name(key, "the job id") else { return };
     let Some(job) = jobs.iter_mut().find(|job| fold_case(&job.job.key) == fold_case(&name)) else {
-        let message = format!("the overlay's job `{name}` is not in the pipeline");
+        let message = format!("job `{name}` not found in the workflow");
         match reader.did_you_mean(&name, &Vec::from_iter(jobs.iter().map(|it| &it.job.key))) {
             Some(hint) => reader.error_with(key.place, message, hint),
             None => reader.error(key.place, message),
@@ -420,12 +435,12 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
         return;
     };
     let known = [JOB_KEYS, &["release", "steps"]].concat();
-    let fields = reader.fields(section, "a job of the overlay", &known, STEP_KEYS);
+    let fields = reader.fields(section, "an overlay job", &known, STEP_KEYS);
     let Some(fields) = fields else { return };
     apply_job_fields(reader, &fields, job);
     let Some(steps) = fields.get("steps") else { return };
     for (key, section) in reader.mapping(steps, "`steps`").unwrap_or(&[]) {
-        let Some(selector) = reader.name(key, "the step's id or name") else { continue };
+        let Some(selector) = reader.name(key, "the step id or name") else { continue };
         match select(&job.steps, &selector).as_slice() {
             [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
             [] => {
@@ -440,7 +455,10 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
                 let lines: Vec<String> =
                     several.iter().map(|&at| job.steps[at].place.line.to_string()).collect();
                 let message = format!("several steps of job `{name}` are named `{selector}`");
-                let hint = format!("give one an `id`; they are on lines {}", lines.join(", "));
+                let hint = format!(
+                    "select the step by a unique `id`; the steps are on lines {}",
+                    lines.join(", ")
+                );
                 reader.error_with(key.place, message, hint);
             }
         }

@@ -66,12 +66,14 @@ pub fn of_forge(
     let root = root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
     let root = root.map(|root| to_json(&root, false)).unwrap_or_default();
     let jobs = root["jobs"].as_object().filter(|jobs| jobs.len() == 1);
-    let (key, job) =
-        jobs.and_then(|jobs| jobs.iter().next()).ok_or("the forge sent no single job")?;
+    let (key, job) = jobs
+        .and_then(|jobs| jobs.iter().next())
+        .ok_or("the workflow that the forge sent does not contain exactly one job")?;
     if let Some(called) = job["uses"].as_str().filter(|called| !called.is_empty()) {
         return Err(format!(
-            "the job calls the workflow `{called}`, which the forge left to its runner, and the farm \
-             cannot do that yet: add `runs-on` to it, with the label of a bridge that has the forge's own runner"
+            "the job calls the workflow `{called}`, which the forge did not expand and this \
+             bridge cannot run yet; set the job's `runs-on` to the label of a bridge that uses \
+             the forge's own runner"
         ));
     }
     let matrix = job["strategy"].get("matrix").filter(|it| !it.is_null());

@@ -24,10 +24,9 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
                 }
                 None => {
                     let hint = reader.did_you_mean(&need.key, &keys).unwrap_or_else(|| {
-                        format!("the jobs are {}", list(keys.iter().map(String::as_str)))
+                        format!("defined jobs: {}", list(keys.iter().map(String::as_str)))
                     });
-                    let message =
-                        format!("job `{}` needs `{}`, which is no job", job.key, need.key);
+                    let message = format!("job `{}` needs unknown job `{}`", job.key, need.key);
                     reader.error_with(place, message, hint);
                 }
             }
@@ -43,8 +42,8 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
         });
         let mut names: Vec<&str> = cycle.iter().map(|&at| keys[at].as_str()).collect();
         names.push(names[0]);
-        let message = format!("the jobs need each other in a circle: {}", names.join(" → "));
-        reader.error_with(place, message, "take one of these `needs` away");
+        let message = format!("dependency cycle in `needs`: {}", names.join(" → "));
+        reader.error_with(place, message, "remove one of these dependencies");
     }
 }
 

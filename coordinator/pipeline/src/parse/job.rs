@@ -59,9 +59,9 @@ const OF_CALLER: &[&str] = &[
 
 /// Reads a job.
 pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<ParsedJob> {
-    let name = reader.literal(key, "the job's key")?;
+    let name = reader.literal(key, "the job id")?;
     step::check_id(reader, key, &name);
-    reader.mapping(node, &format!("the job `{name}`"))?;
+    reader.mapping(node, &format!("job `{name}`"))?;
     if node.member("uses").is_some() {
         return caller(reader, name, key, node);
     }
@@ -72,7 +72,11 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     let steps =
         fields.get("steps").map(|node| step::read(reader, node, Home::Job)).unwrap_or_default();
     if fields.get("steps").is_none() {
-        reader.warning(key.place, format!("the job `{name}` has no `steps`"), "it does nothing");
+        reader.warning(
+            key.place,
+            format!("job `{name}` has no `steps`"),
+            "the job will do nothing",
+        );
     }
     let job = Job {
         runs_on: runs_on(reader, &fields),
@@ -154,7 +158,7 @@ fn environment(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Environme
     }
     let fields = reader.fields(node, "`environment`", &["name", "url", "deployment"], &[])?;
     let Some(name) = fields.get("name") else {
-        let hint = "as in `environment: {name: production}`";
+        let hint = "for example, `environment: {name: production}`";
         reader.error_with(node.place, "`name` is missing in `environment`", hint);
         return None;
     };
@@ -169,7 +173,11 @@ fn environment(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Environme
 /// `snapshot:`, which asks GitHub for an image of the machine.
 fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
     let Some(node) = fields.get("snapshot") else { return };
-    reader.warning(node.place, "`snapshot` makes no image here", "agents are not made of images");
+    reader.warning(
+        node.place,
+        "`snapshot` has no effect in Steading",
+        "agents are not created from images, so no image is built",
+    );
     if !matches!(node.kind, Kind::Mapping(_)) {
         reader.full_text(node, "`snapshot`", allowed::JOB);
         return;
@@ -188,8 +196,8 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
     let major = version.value.strip_suffix(".*");
     let good = major.is_some_and(|major| major.parse::<u32>().is_ok());
     if !good && !has_expression(&version.value) {
-        let message = format!("the version `{}` of a snapshot", version.value);
-        reader.error_with(node.place, message, "want a major version, as in `2.*`");
+        let message = format!("invalid snapshot version `{}`", version.value);
+        reader.error_with(node.place, message, "expected a major version, as in `2.*`");
     }
 }
 
@@ -197,11 +205,12 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
 fn check_references(reader: &mut Reader<'_>, first: usize, parsed: &ParsedJob) {
     let needs = Vec::from_iter(parsed.job.needs.iter().map(|need| need.key.as_str()));
     for (place, name) in lint::unknown(reader, first, "needs", &needs) {
-        let message = format!("`needs.{name}` is always empty: the job does not need `{name}`");
+        let message =
+            format!("`needs.{name}` is always empty: `{name}` is not in the job's `needs`");
         reader.warning(
             place,
             message,
-            format!("add it to `needs`, which has {}", list(needs.iter().copied())),
+            format!("add `{name}` to `needs`; current entries: {}", list(needs.iter().copied())),
         );
     }
     lint::unknown_steps(reader, first, parsed.steps.iter().map(|step| &step.spec));
@@ -222,7 +231,7 @@ fn needs(reader: &mut Reader<'_>, node: &Node) -> Vec<Need> {
 
 fn runs_on(reader: &mut Reader<'_>, fields: &Fields<'_>) -> RunsOn {
     let Some(node) = fields.get("runs-on") else {
-        let hint = "as in `runs-on: ubuntu-latest`";
+        let hint = "for example, `runs-on: ubuntu-latest`";
         reader.error_with(fields.place, "`runs-on` is missing in this job", hint);
         return RunsOn::default();
     };
@@ -233,7 +242,7 @@ fn runs_on(reader: &mut Reader<'_>, fields: &Fields<'_>) -> RunsOn {
         return RunsOn::default();
     };
     if fields.get("group").is_none() && fields.get("labels").is_none() {
-        reader.error(node.place, "`runs-on` names neither `group` nor `labels`");
+        reader.error(node.place, "`runs-on` requires `group` or `labels`");
     }
     let group = fields.get("group");
     let group = group.and_then(|node| {
@@ -254,15 +263,15 @@ fn check_group(reader: &mut Reader<'_>, node: &Node, group: &str) {
         _ => false,
     };
     if !good && !has_expression(group) {
-        let hint = "want a name, with `organization/` or `enterprise/` before it if need be";
-        reader.error_with(node.place, format!("`{group}` names no group"), hint);
+        let hint = "expected a name, optionally prefixed with `organization/` or `enterprise/`";
+        reader.error_with(node.place, format!("invalid runner group `{group}`"), hint);
     }
 }
 
 fn labels(reader: &mut Reader<'_>, node: &Node, what: &str) -> Vec<Text> {
     let items = reader.one_or_more(node, what);
     if items.is_empty() && matches!(node.kind, Kind::Sequence(_)) {
-        reader.error(node.place, format!("{what} names no label"));
+        reader.error(node.place, format!("{what} must contain at least one label"));
     }
     let label = |item: &Node| {
         let label = reader.full_text(item, what, allowed::JOB)?;
@@ -317,12 +326,12 @@ fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
                 }
             }
             Kind::Sequence(items) if items.is_empty() => {
-                reader.error(value.place, format!("the matrix vector `{name}` has no values"));
+                reader.error(value.place, format!("matrix variable `{name}` has no values"));
             }
             Kind::Sequence(_) => (),
             _ if is_insert(&name) => (),
             _ => {
-                let what = format!("the matrix vector `{name}`");
+                let what = format!("matrix variable `{name}`");
                 expression(reader, value, &what, "a sequence or an expression");
             }
         }
@@ -337,8 +346,8 @@ fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
         Some(Err(why)) => reader.error(node.place, why),
         Some(Ok(all)) if all.is_empty() => reader.warning(
             node.place,
-            "`exclude` leaves no combination of the matrix, so that the job runs once without one",
-            "`if: false` keeps it from running",
+            "`exclude` removes every matrix combination, so the job runs once without a matrix",
+            "use `if: false` to skip the job",
         ),
         Some(Ok(_)) | None => (),
     }
@@ -366,7 +375,7 @@ fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     let at = || node.place.text(String::new());
     match &node.kind {
         Kind::Scalar { value: Value::String(_), .. } => {
-            reader.text(node, "the value", allowed::STRATEGY).map(pipeline::Node::String)
+            reader.text(node, "a matrix value", allowed::STRATEGY).map(pipeline::Node::String)
         }
         Kind::Scalar { value, .. } => Some(pipeline::Node::Literal(value.to_json(), at())),
         Kind::Sequence(items) => {
@@ -376,7 +385,7 @@ fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
         Kind::Mapping(entries) => {
             let mut members = Vec::new();
             for (key, value) in entries {
-                let name = reader.computed_name(key, "the key", allowed::STRATEGY);
+                let name = reader.computed_name(key, "a matrix key", allowed::STRATEGY);
                 let (Some(name), Some(value)) = (name, tree(reader, value)) else { continue };
                 members.push((key.place.text(name), value));
             }
@@ -418,7 +427,7 @@ pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> De
 fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
     let mut outputs = Vec::new();
     for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the output's name") else { continue };
+        let Some(name) = reader.name(key, "the output name") else { continue };
         if let Some(text) = reader.text(value, &format!("`{name}`"), allowed::OUTPUTS) {
             outputs.push((name, text));
         }

@@ -99,7 +99,7 @@ impl<'a> Library<'a> {
         let count = count_workflows(self.texts.keys());
         if count > CALLED_FILES_MAX {
             let message =
-                format!("{count} workflows are called, at most {CALLED_FILES_MAX} can be");
+                format!("too many called workflows: {count}, the limit is {CALLED_FILES_MAX}");
             let file = pipeline.file.as_str();
             return Err(vec![diagnostic(file, Place::default(), message, None, false)]);
         }
@@ -120,8 +120,8 @@ impl<'a> Library<'a> {
             };
             let name = call::resolve(&file, &call.workflow.value).unwrap_or_default();
             if !self.is_whole && name.contains('@') && !self.texts.contains_key(&name) {
-                let message = format!("`{}` is not looked into", call.workflow.value);
-                let hint = "it is of another repository; who runs this fetches it".to_owned();
+                let message = format!("called workflow `{}` was not checked", call.workflow.value);
+                let hint = "a workflow in another repository is only fetched for a run".to_owned();
                 let told = told_at(&file, &call.workflow, message, Some(hint));
                 self.warnings.push(Diagnostic { warning: true, ..told });
                 job.call = Some(call);
@@ -163,18 +163,27 @@ impl<'a> Library<'a> {
             return Ok(known.clone());
         }
         if self.open.contains(&name) {
-            return wrong(format!("`{written}` calls itself"), "a workflow cannot be its own part");
+            return wrong(
+                format!("`{written}` calls itself"),
+                "reusable workflows cannot be recursive",
+            );
         }
         // Deeper than any pipeline may be, so that the levels can be counted from below.
         if self.open.len() > LEVELS_MAX {
-            return wrong(too_deep(), "call what is below from higher up");
+            return wrong(too_deep(), "call the innermost workflows from a higher level");
         }
         let Some(text) = self.texts.get(&name) else {
             let hint = match name.contains('@') {
-                true => "it is of another repository, and has to come along with the pipeline",
-                false => "it is looked for in the source, and has to come along with the pipeline",
+                true => {
+                    "a workflow from another repository must be submitted together with the \
+                     calling workflow"
+                }
+                false => {
+                    "the file must exist in the repository and be submitted together with the \
+                     calling workflow"
+                }
             };
-            return wrong(format!("the workflow `{written}` is not there"), hint);
+            return wrong(format!("called workflow `{written}` not found"), hint);
         };
         let theirs = lock::of_others(&name)
             .map(|(path, lock)| Ok::<_, Vec<_>>((path, Lock::find(self.texts, &lock)?)));
@@ -188,7 +197,7 @@ impl<'a> Library<'a> {
             Ok((Arc::new(read), size))
         });
         let found = read.map_err(|mut errors| {
-            let message = format!("`{written}` cannot run");
+            let message = format!("called workflow `{written}` has errors");
             errors.push(told_at(caller, workflow, message, None));
             errors
         })?;
@@ -198,16 +207,18 @@ impl<'a> Library<'a> {
 }
 
 fn too_deep() -> String {
-    format!("workflows call each other over more than {LEVELS_MAX} levels")
+    format!("reusable workflows are nested more than {LEVELS_MAX} levels deep")
 }
 
 fn too_much(size: Size) -> Option<String> {
     if size.levels > LEVELS_MAX {
         Some(too_deep())
     } else if size.jobs > JOBS_PER_RUN_MAX {
-        Some(format!("with all that is called there are more than {JOBS_PER_RUN_MAX} jobs"))
+        Some(format!(
+            "the workflow and its called workflows have more than {JOBS_PER_RUN_MAX} jobs"
+        ))
     } else if size.bytes > TEXT_BYTES_MAX {
-        Some(format!("with all that is called there are more than {TEXT_BYTES_MAX} bytes of text"))
+        Some(format!("the workflow and its called workflows exceed {TEXT_BYTES_MAX} bytes of text"))
     } else {
         None
     }
@@ -230,9 +241,12 @@ fn check_permissions(
                     wants.and_then(|wants| exceeds(&pipeline.file, job, call, who, wants, most)),
                 );
             };
-            check("the workflow", called.permissions.as_ref());
+            check("the called workflow", called.permissions.as_ref());
             for inner in &called.jobs {
-                check(&format!("its job `{}`", inner.key), inner.permissions.as_ref());
+                check(
+                    &format!("the called workflow's job `{}`", inner.key),
+                    inner.permissions.as_ref(),
+                );
             }
         }
         if errors.len() >= ERRORS_MAX {
@@ -254,9 +268,10 @@ fn exceeds(
     let (scope, wanted, given) = beyond.first()?;
     let (wanted, given) = (wanted.as_str(), given.as_str());
     let message = format!(
-        "`{}`: {who} wants `{scope}: {wanted}`, and the job `{}` has `{scope}: {given}`",
+        "`{}`: {who} requests `{scope}: {wanted}`, but the calling job `{}` only has \
+         `{scope}: {given}`",
         call.workflow.value, job.key
     );
-    let hint = format!("give the job `permissions: {{{scope}: {wanted}}}`");
+    let hint = format!("set `permissions: {{{scope}: {wanted}}}` on the calling job");
     Some(told_at(file, &call.workflow, message, Some(hint)))
 }

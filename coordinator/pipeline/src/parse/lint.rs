@@ -50,16 +50,20 @@ pub(super) fn injections(reader: &mut Reader<'_>, first: usize) {
     for reference in found {
         let name = reference.path.join(".");
         let hint = match name.contains('*') {
-            true => "put the expression into `env` and use the variable".to_owned(),
+            true => "pass the value through an environment variable in `env`".to_owned(),
             false => {
                 format!(
-                    "put it into `env` and use the variable: `env: {{TEXT: '${{{{ {name} }}}}'}}`"
+                    "pass the value through an environment variable: \
+                     `env: {{TEXT: '${{{{ {name} }}}}'}}`"
                 )
             }
         };
         reader.warning(
             reference.place,
-            format!("`{name}` is written by strangers, and becomes part of this script"),
+            format!(
+                "`{name}` is untrusted input, and using it directly in a script allows script \
+                 injection"
+            ),
             hint,
         );
     }
@@ -85,7 +89,7 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
             reader.error_with(
                 place,
                 format!("`{action}` is not in {LOCK_FILE}, which lists this workflow"),
-                "write that file anew, or name the commit: `@` and its 40 hexadecimal digits",
+                "regenerate the lock file, or pin the action to a full 40-character commit SHA",
             );
         }
         return;
@@ -94,8 +98,8 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
     if !trusted && !action.is_pinned() {
         reader.warning(
             place,
-            format!("`{action}` can change without this file changing"),
-            "name the commit: `@` and its 40 hexadecimal digits",
+            format!("`{action}` is not pinned, so its code can change at any time"),
+            "pin the action to a full 40-character commit SHA",
         );
     }
 }
@@ -110,8 +114,11 @@ pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteA
     if !is_release && !["main", "master"].contains(&name) && !action.is_pinned() {
         reader.warning(
             place,
-            format!("`{action}` names no release: it is built in here, and may fail on GitHub"),
-            "write one as `v4`, or a commit with all its 40 digits",
+            format!(
+                "`{action}` does not refer to a release; Steading runs its built-in action, \
+                 but the step may fail on GitHub"
+            ),
+            "use a release tag such as `v4`, or a full 40-character commit SHA",
         );
     }
 }
@@ -119,7 +126,7 @@ pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteA
 /// Warns of a label that is a slip away from one of GitHub's: on a farm its job would wait for a day.
 pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
     if let Some(meant) = meant_by(label) {
-        let message = format!("`{label}` is no label of GitHub's");
+        let message = format!("`{label}` is not a standard GitHub runner label");
         reader.warning(place, message, format!("did you mean `{meant}`?"));
     }
 }
@@ -130,9 +137,10 @@ pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
         reader.warning(
             place,
             format!(
-                "GitHub refuses a script with an expression and more than {LENGTH_MAX} characters"
+                "GitHub rejects a script that contains an expression and has more than \
+                 {LENGTH_MAX} characters"
             ),
-            "put the expressions into `env`, or the script into a file",
+            "move the expressions to `env`, or move the script to a file",
         );
     }
 }
@@ -151,8 +159,12 @@ pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
         let ends =
             field.split(',').flat_map(|it| it.split('/').take(1)).flat_map(|it| it.split('-'));
         if let Some(number) = ends.flat_map(str::parse::<u32>).find(|it| !range.contains(it)) {
-            let message = format!("`{cron}` is never due: there is no {name} {number}");
-            reader.warning(place, message, format!("want {} to {}", range.start(), range.end()));
+            let message = format!("schedule `{cron}` never runs: there is no {name} {number}");
+            reader.warning(
+                place,
+                message,
+                format!("expected {} to {}", range.start(), range.end()),
+            );
         }
     }
 }
@@ -160,8 +172,12 @@ pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
 /// Warns of a secret of `workflow_call` that has the token's name.
 pub(super) fn reserved(reader: &mut Reader<'_>, place: Place, secret: &str) {
     if secret.eq_ignore_ascii_case("github_token") {
-        let message = format!("GitHub refuses a secret that is called `{secret}`");
-        reader.warning(place, message, "take it out: a called workflow has that token anyway");
+        let message = format!("GitHub rejects a secret named `{secret}`");
+        reader.warning(
+            place,
+            message,
+            "remove the secret; a called workflow receives this token automatically",
+        );
     }
 }
 
@@ -186,7 +202,7 @@ pub(super) fn unknown_steps<'a>(
 ) {
     for (place, name) in unknown(reader, first, "steps", &Vec::from_iter(steps.map(|it| &*it.id))) {
         let message = format!("`steps.{name}` is always empty: no step has the id `{name}`");
-        reader.warning(place, message, "give the step that is meant an `id`");
+        reader.warning(place, message, "set `id` on the step that you want to reference");
     }
 }
 
@@ -207,7 +223,7 @@ mod tests {
             ("schedule: [cron: '1,5-60/2 0 * * *']", "a", "there is no minute 60"),
             ("schedule: [cron: '0 0 0 * *']", "a", "there is no day 0"),
             ("workflow_call: {secrets: {token: }}", "a", ""),
-            ("workflow_call: {secrets: {GITHUB_TOKEN: }}", "a", "called `GITHUB_TOKEN`"),
+            ("workflow_call: {secrets: {GITHUB_TOKEN: }}", "a", "named `GITHUB_TOKEN`"),
             ("push: ", &format!("a {long}"), ""),
             ("push: ", &format!("${{{{ github.sha }}}} {long}"), "more than 21000 characters"),
         ] {

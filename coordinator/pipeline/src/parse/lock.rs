@@ -47,22 +47,29 @@ impl Lock {
             return Ok(Self::default());
         };
         let wrong = |place: Place, message: String| {
-            let hint = Some("write the file anew with the program that made it".to_owned());
+            let hint = Some("regenerate the lock file with the tool that created it".to_owned());
             vec![diagnostic(file, place, message, hint, false)]
         };
         if !matches!(root.kind, Kind::Mapping(_)) {
-            return Err(wrong(root.place, "it is no mapping: a link is not followed".to_owned()));
+            return Err(wrong(
+                root.place,
+                "the lock file must be a mapping (symbolic links are not followed)".to_owned(),
+            ));
         }
         let members = |name: &str| root.member(name).map(|node| node.members()).unwrap_or_default();
         let workflows = members("workflows").iter().filter_map(|(file, _)| file.text()).collect();
         let mut commits = Locked::new();
         for (key, about) in members("dependencies") {
             let name = key.text().unwrap_or_default();
-            let action: RemoteAction =
-                name.parse().map_err(|_| wrong(key.place, format!("`{name}` names no action")))?;
+            let action: RemoteAction = name
+                .parse()
+                .map_err(|_| wrong(key.place, format!("invalid action reference `{name}`")))?;
             let commit = about.member("commit").and_then(super::yaml::Node::text);
             let commit = commit.as_deref().and_then(commit_of).ok_or_else(|| {
-                wrong(about.place, format!("`{name}` has no `commit` as in `sha1-` and its digits"))
+                wrong(
+                    about.place,
+                    format!("`{name}` has no valid `commit`: expected `sha1-` and the commit SHA"),
+                )
             })?;
             commits.insert(action.locked_name(), commit.to_ascii_lowercase());
         }

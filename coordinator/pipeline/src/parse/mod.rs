@@ -198,8 +198,10 @@ fn finish(parsed: ParsedJob) -> crate::pipeline::Job {
 /// The text, if it is one and small enough.
 fn decode<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Vec<Diagnostic>> {
     if bytes.len() > PIPELINE_BYTES_MAX {
-        let message =
-            format!("the file has {} bytes, at most {PIPELINE_BYTES_MAX} are allowed", bytes.len());
+        let message = format!(
+            "the file is too large: {} bytes, the limit is {PIPELINE_BYTES_MAX}",
+            bytes.len()
+        );
         return Err(vec![diagnostic(file, Place::default(), message, None, false)]);
     }
     let text = std::str::from_utf8(bytes).map_err(|error| {
@@ -207,7 +209,7 @@ fn decode<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Vec<Diagnostic>> {
         let column = before.chars().rev().take_while(|&c| c != '\n').count() + 1;
         let place = Place::at(before.matches('\n').count() + 1, column);
         let hint = Some("save the file as UTF-8".to_owned());
-        vec![diagnostic(file, place, "this is not UTF-8".to_owned(), hint, false)]
+        vec![diagnostic(file, place, "invalid UTF-8".to_owned(), hint, false)]
     })?;
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
@@ -242,12 +244,12 @@ const KNOWN: &[&str] = &[
 
 /// What a pipeline has at least.
 const SHAPE: &str =
-    "a pipeline has at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`";
+    "a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`";
 
 /// The whole file: the pipeline without its jobs, the jobs, and the secrets that its `env` uses.
 fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, BTreeSet<String>) {
     let mut pipeline = Pipeline::default();
-    let Some(fields) = reader.fields(root, "a pipeline", KNOWN, &[]) else {
+    let Some(fields) = reader.fields(root, "a workflow", KNOWN, &[]) else {
         return (pipeline, Vec::new(), BTreeSet::new());
     };
     for name in ["on", "jobs"] {
@@ -283,10 +285,10 @@ fn jobs(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Vec<ParsedJob> {
     let Some(node) = fields.get("jobs") else { return Vec::new() };
     let Some(entries) = reader.mapping(node, "`jobs`") else { return Vec::new() };
     if entries.is_empty() {
-        reader.error_with(node.place, "`jobs` has no job", SHAPE);
+        reader.error_with(node.place, "`jobs` must contain at least one job", SHAPE);
     }
     if entries.len() > JOBS_PER_RUN_MAX {
-        let message = format!("{} jobs, at most {JOBS_PER_RUN_MAX} are allowed", entries.len());
+        let message = format!("too many jobs: {}, the limit is {JOBS_PER_RUN_MAX}", entries.len());
         reader.error(node.place, message);
         return Vec::new();
     }

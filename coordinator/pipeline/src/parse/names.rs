@@ -17,7 +17,7 @@ pub(super) fn list<'s>(names: impl Iterator<Item = &'s str>) -> String {
         names.push("others".to_owned());
     }
     match names.split_last() {
-        None => "nothing".to_owned(),
+        None => "none".to_owned(),
         Some((last, [])) => last.clone(),
         Some((last, first)) => format!("{} and {last}", first.join(", ")),
     }

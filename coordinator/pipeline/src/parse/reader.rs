@@ -147,7 +147,7 @@ impl<'a> Reader<'a> {
             if known.contains(&name.as_str()) {
                 entries.push((name, key, value));
             } else if name == "cache" && later.contains(&"cache") {
-                self.error(key.place, "`cache` belongs to a step");
+                self.error(key.place, "`cache` can only be set on a step");
             } else if later.contains(&name.as_str()) {
                 self.error(key.place, format!("`{name}` is not supported yet"));
             } else if template::has_expression(&name) {
@@ -158,13 +158,15 @@ impl<'a> Reader<'a> {
                     .iter()
                     .find(|(above, keys)| known.contains(above) && keys.contains(&name.as_str()));
                 let hint = match above {
-                    Some((it, _)) => format!("it stands below `{it}`, as in `{it}: {{{name}: …}}`"),
+                    Some((it, _)) => {
+                        format!("move the key under `{it}`, as in `{it}: {{{name}: …}}`")
+                    }
                     None if name == OWN && known.iter().any(|it| OWN_KEYS.contains(it)) => {
-                        format!("what a workflow has below `{OWN}` stands right here")
+                        format!("remove `{OWN}` and put its keys directly at this level")
                     }
                     None => self
                         .did_you_mean(&name, known)
-                        .unwrap_or_else(|| format!("{what} knows {}", list(known.iter().copied()))),
+                        .unwrap_or_else(|| format!("valid keys: {}", list(known.iter().copied()))),
                 };
                 self.error_with(key.place, format!("unknown key `{name}` in {what}"), hint);
             }
@@ -202,11 +204,11 @@ impl<'a> Reader<'a> {
 
     pub(super) fn wanted(&mut self, node: &Node, what: &str, wanted: &str) {
         let found = node.describe();
-        self.error(node.place, format!("{what} is {found}, want {wanted}"));
+        self.error(node.place, format!("{what} must be {wanted}, found {found}"));
     }
 
     pub(super) fn expression_not_allowed(&mut self, place: Place) {
-        self.error_with(place, "an expression is not allowed here", "write the value itself");
+        self.error_with(place, "an expression is not allowed here", "use a literal value");
     }
 
     /// A scalar without expressions.
@@ -226,7 +228,7 @@ impl<'a> Reader<'a> {
     pub(super) fn name(&mut self, node: &Node, what: &str) -> Option<String> {
         let text = self.literal(node, what)?;
         if text.is_empty() {
-            self.error(node.place, format!("{what} is empty"));
+            self.error(node.place, format!("{what} must not be empty"));
             return None;
         }
         Some(text)
@@ -292,7 +294,7 @@ impl<'a> Reader<'a> {
     pub(super) fn full_text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
         if text.value.is_empty() {
-            self.error(node.place, format!("{what} is empty"));
+            self.error(node.place, format!("{what} must not be empty"));
             return None;
         }
         Some(text)
@@ -316,9 +318,9 @@ impl<'a> Reader<'a> {
             matches!(value, Value::Number(_))
         })?;
         if matches!(&node.kind, Kind::Scalar { value: Value::Number(n), .. } if *n <= 0.0) {
-            let message = format!("{what} is {}", text.value);
+            let message = format!("{what} should be greater than 0, found {}", text.value);
             let hint = match what.contains("timeout") {
-                true => "a job with it cannot start; for a step, 0 means no limit",
+                true => "a job with this timeout cannot start; on a step, 0 means no limit",
                 false => "0 means no limit",
             };
             self.warning(node.place, message, hint);
@@ -358,8 +360,8 @@ impl<'a> Reader<'a> {
                 self.check_text(node, &value, allowed);
                 self.warning(
                     node.place,
-                    "`if` mixes text with `${{ }}`: that is a string, and so always true",
-                    "put the whole condition inside one `${{ }}`, or use none",
+                    "`if` is always true: text outside `${{ }}` turns the condition into a string",
+                    "put the whole condition inside one `${{ }}`, or remove the `${{ }}`",
                 );
             }
             Err(error) => self.expression_error(node, &value, &error, allowed),
@@ -392,15 +394,22 @@ impl<'a> Reader<'a> {
             |name: &str| allowed.contexts.iter().any(|known| known.eq_ignore_ascii_case(name));
         let scope = Scope { is_context: &is_context, functions: allowed.functions };
         match parser::parse(source, &scope) {
-            Ok(Some(tree)) => tell_references(&tree, &mut |path, position, is_shown| {
-                let place = self.place_within(node, value, start + position);
-                // Where nobody can tell which secret an expression reads, its job is given all.
-                if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
-                    let hint = "name each one that it needs, as `secrets.NAME`";
-                    self.warning(place, "the job gets every secret that its run may have", hint);
-                }
-                self.references.push(Reference { path, place, is_shown });
-            }),
+            Ok(Some(tree)) => {
+                tell_references(&tree, &mut |path, position, is_shown| {
+                    let place = self.place_within(node, value, start + position);
+                    // Where nobody can tell which secret an expression reads, its job is given all.
+                    if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
+                        let hint = "reference each secret by name, as in `secrets.NAME`";
+                        self.warning(
+                            place,
+                            "this expression gives the job every secret that is available to \
+                             the run",
+                            hint,
+                        );
+                    }
+                    self.references.push(Reference { path, place, is_shown });
+                })
+            }
             Ok(None) => (),
             Err(error) => self.expression_error(node, value, &error.within(source, start), allowed),
         }
@@ -416,19 +425,19 @@ impl<'a> Reader<'a> {
         let place = self.place_within(node, value, error.offset);
         let said = |what: &str| error.message.starts_with(what);
         let hint = if said("Unrecognized named-value") {
-            format!("here an expression may use {}", list(allowed.contexts.iter().copied()))
+            format!("contexts available here: {}", list(allowed.contexts.iter().copied()))
         } else if said("Unrecognized function") {
-            format!("here an expression may call {}", list(allowed.functions.names()))
+            format!("functions available here: {}", list(allowed.functions.names()))
         } else if error.message.contains('"') {
-            "strings in expressions stand in single quotes".to_owned()
+            "use single quotes for strings in expressions".to_owned()
         } else if said("Unexpected end of expression") {
-            "something is to follow: a value, or the bracket that closes".to_owned()
-        } else if said("the expression is not closed") || said("an expression was expected") {
-            "an expression is written `${{ … }}`".to_owned()
+            "expected a value or a closing bracket".to_owned()
+        } else if said(template::UNCLOSED) || said(template::EMPTY) {
+            "write an expression as `${{ … }}`".to_owned()
         } else {
-            "`stead expr 'EXPRESSION'` tries an expression on its own".to_owned()
+            "run `stead expr 'EXPRESSION'` to test an expression".to_owned()
         };
-        self.error_with(place, format!("bad expression: {}", error.message), hint);
+        self.error_with(place, format!("invalid expression: {}", error.message), hint);
     }
 
     /// Where a character of a scalar stands in the file. The scalar's own place

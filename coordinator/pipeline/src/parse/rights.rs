@@ -13,8 +13,8 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
             "write-all" => {
                 reader.warning(
                     node.place,
-                    "every step may change all that the token reaches",
-                    "name what is needed, as `permissions: {contents: read}`",
+                    "`write-all` gives every step write access to all scopes of the token",
+                    "grant only the required permissions, as in `permissions: {contents: read}`",
                 );
                 Some(Permissions::all(Level::Write))
             }
@@ -33,8 +33,9 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
         match levels.iter().find(|level| level.as_str() == text) {
             Some(level) => permissions.set(scope, *level),
             None => {
-                let message = format!("`{scope}` is `{text}`");
-                let hint = format!("want {}", list(levels.iter().map(|level| level.as_str())));
+                let message = format!("invalid value `{text}` for permission `{scope}`");
+                let hint =
+                    format!("valid values: {}", list(levels.iter().map(|level| level.as_str())));
                 reader.error_with(node.place, message, hint);
             }
         }
@@ -48,8 +49,9 @@ pub(super) fn cache_mode(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option
     let text = reader.name(node, "`cache-mode`")?;
     let found = CacheMode::ALL.into_iter().find(|mode| mode.as_str() == text);
     if found.is_none() {
-        let hint = format!("want {}", list(CacheMode::ALL.iter().map(|mode| mode.as_str())));
-        reader.error_with(node.place, format!("`cache-mode` is `{text}`"), hint);
+        let hint =
+            format!("valid values: {}", list(CacheMode::ALL.iter().map(|mode| mode.as_str())));
+        reader.error_with(node.place, format!("invalid value `{text}` for `cache-mode`"), hint);
     }
     found
 }

@@ -77,7 +77,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, home: Home) -> Vec<Pars
         }
     }
     if steps.len() > STEPS_PER_JOB_MAX {
-        let message = format!("{} steps, at most {STEPS_PER_JOB_MAX} are allowed", steps.len());
+        let message = format!("too many steps: {}, the limit is {STEPS_PER_JOB_MAX}", steps.len());
         reader.error(node.place, message);
         return Vec::new();
     }
@@ -127,12 +127,16 @@ fn kind(
     match (fields.get("run"), fields.get("uses")) {
         (Some(_), Some(_)) => {
             let place = fields.key_place("uses").unwrap_or(fields.place);
-            reader.error_with(place, "a step has both `run` and `uses`", "make two steps of it");
+            reader.error_with(
+                place,
+                "a step cannot have both `run` and `uses`",
+                "split it into two steps",
+            );
             None
         }
         (None, None) => {
             if !explained {
-                reader.error(fields.place, "a step has neither `run` nor `uses`");
+                reader.error(fields.place, "a step requires `run` or `uses`");
             }
             None
         }
@@ -150,7 +154,8 @@ fn kind(
                     check_shell(reader, node, &shell.value);
                 }
                 (_, None) if home == Home::Composite => {
-                    let hint = "in an action each `run` names its own, as in `shell: bash`";
+                    let hint = "every `run` step of a composite action requires a shell, such as \
+                         `shell: bash`";
                     reader.error_with(fields.place, "`shell` is missing in this step", hint);
                 }
                 _ => (),
@@ -178,7 +183,7 @@ fn kind(
 
 fn misplaced(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, beside: &str) {
     if let Some(place) = fields.key_place(name) {
-        reader.error(place, format!("`{name}` does not go with `{beside}`"));
+        reader.error(place, format!("`{name}` cannot be used with `{beside}`"));
     }
 }
 
@@ -192,14 +197,15 @@ pub(super) fn check_shell(reader: &mut Reader<'_>, node: &Node, shell: &str) {
         return;
     }
     if is_among(ELSEWHERE) {
-        let message = format!("the shell `{shell}` is on Windows alone");
-        reader.warning(node.place, message, "on other systems the step fails");
+        let message = format!("shell `{shell}` is only available on Windows");
+        reader.warning(node.place, message, "the step fails on other operating systems");
         return;
     }
     reader.error_with(
         node.place,
         format!("unknown shell `{shell}`"),
-        "want `bash`, `sh`, `python`, `pwsh`, or a command with `{0}` for the script's file",
+        "expected `bash`, `sh`, `python`, `pwsh`, or a command with `{0}` in place of the \
+         script path",
     );
 }
 
@@ -225,13 +231,13 @@ pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowe
     }
     let mut layer = Vec::new();
     for (key, value) in reader.mapping(node, WHAT).unwrap_or(&[]) {
-        let Some(name) = reader.computed_name(key, "the name", allowed) else { continue };
+        let Some(name) = reader.computed_name(key, "the key", allowed) else { continue };
         if is_insert(&name) && matches!(value.kind, Kind::Mapping(_)) {
             layer.extend(env(reader, value, allowed));
             continue;
         }
         if is_insert(&name) && Reader::lone_expression(value).is_none() {
-            reader.wanted(value, "what is inserted", "a mapping or an expression");
+            reader.wanted(value, "the value of `${{ insert }}`", "a mapping or an expression");
             continue;
         }
         if let Some(text) = reader.text(value, &format!("`{name}`"), allowed) {
@@ -247,8 +253,8 @@ fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String>
         return None;
     }
     if !names.insert(&id) {
-        let message = format!("the step id `{id}` is already used in this job");
-        reader.error_with(node.place, message, "ids differ in more than case");
+        let message = format!("step id `{id}` is already used in this job");
+        reader.error_with(node.place, message, "step ids must be unique, ignoring case");
         return None;
     }
     Some(id)
@@ -256,15 +262,16 @@ fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String>
 
 /// Whether it may be the id of a step or job; says what is wrong.
 pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
-    let hint = "letters, digits, `_` and `-`, with a letter or `_` first";
+    let hint =
+        "an id must start with a letter or `_` and contain only letters, digits, `_` and `-`";
     if !is_word(id) {
-        reader.error_with(node.place, format!("`{id}` is no id"), hint);
+        reader.error_with(node.place, format!("invalid id `{id}`"), hint);
     } else if id.chars().count() >= ID_CHARS_MAX {
-        let message = format!("the id is {} characters long", id.chars().count());
-        reader.error_with(node.place, message, format!("want less than {ID_CHARS_MAX}"));
+        let message = format!("id is too long: {} characters", id.chars().count());
+        reader.error_with(node.place, message, format!("use fewer than {ID_CHARS_MAX} characters"));
     } else if id.starts_with("__") {
-        let message = format!("the id `{id}` starts with `__`");
-        reader.error_with(node.place, message, "such ids are for those that the farm makes up");
+        let message = format!("id `{id}` must not start with `__`");
+        reader.error_with(node.place, message, "this prefix is reserved for generated ids");
     } else {
         return true;
     }

@@ -17,40 +17,40 @@ fn every_mistake_has_a_position_and_a_hint() {
     for (text, wanted) in [
         (
             "",
-            "ci.yml:1:1: the file is empty (a pipeline has at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
+            "ci.yml:1:1: the file is empty (a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
         ),
         (
             "on: push\n",
-            "ci.yml:1:1: `jobs` is missing (a pipeline has at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
+            "ci.yml:1:1: `jobs` is missing (a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
         ),
         (
             "on: push\njobs: {}\n",
-            "ci.yml:2:7: `jobs` has no job (a pipeline has at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
+            "ci.yml:2:7: `jobs` must contain at least one job (a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
         ),
         (
             "on: push\nname: ! grep a",
-            "ci.yml:2:7: the tag `!` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
+            "ci.yml:2:7: the tag `!` is not supported (YAML reads a leading `!` as a tag; put the value in quotes)",
         ),
         (
             "on:\n  push: {\n  tags: a\n  }\nname: a: b",
-            "ci.yml:5:8: this is not YAML: mapping values are not allowed in this context (a text with `: ` in it wants quotes, or its own line below `|`)",
+            "ci.yml:5:8: invalid YAML: mapping values are not allowed in this context (quote a value that contains `: `, or write it as a `|` block)",
         ),
-        ("[]", "ci.yml:1:1: a pipeline is a sequence, want a mapping"),
+        ("[]", "ci.yml:1:1: a workflow must be a mapping, found a sequence"),
         (
             "on: {push: [}",
-            "ci.yml:1:13: this is not YAML: while parsing a node, did not find expected node content (look for wrong indentation and for an open quote or bracket, here and just before)",
+            "ci.yml:1:13: invalid YAML: while parsing a node, did not find expected node content (check this line and the lines above for wrong indentation or an unclosed quote or bracket)",
         ),
         (
             "on: push\njob:\n  a: 1\njobs: {a: {runs-on: x, steps: []}}",
-            "ci.yml:2:1: unknown key `job` in a pipeline (did you mean `jobs`?)",
+            "ci.yml:2:1: unknown key `job` in a workflow (did you mean `jobs`?)",
         ),
         (
             "on: push\njobs: {a: {runs-on: x, steps: [{run: make, cache: true}]}}",
-            "ci.yml:2:44: unknown key `cache` in a step (it stands below `x-steading`, as in `x-steading: {cache: …}`)",
+            "ci.yml:2:44: unknown key `cache` in a step (move the key under `x-steading`, as in `x-steading: {cache: …}`)",
         ),
         (
             "on: push\njobs:\n  a:\n    runs-on: x\n    steps:\n      - run: echo a: b\n",
-            "ci.yml:6:20: this is not YAML: mapping values are not allowed in this context (a text with `: ` in it wants quotes, or its own line below `|`)",
+            "ci.yml:6:20: invalid YAML: mapping values are not allowed in this context (quote a value that contains `: `, or write it as a `|` block)",
         ),
         (
             "on: psuh\njobs: {a: {runs-on: x, steps: []}}",
@@ -58,23 +58,23 @@ fn every_mistake_has_a_position_and_a_hint() {
         ),
         (
             "on: {schedule: [{cron: '* * *'}]}\njobs: {a: {runs-on: x, steps: []}}",
-            "ci.yml:1:24: `* * *` is no cron pattern (want five fields: minute, hour, day of month, month, day of week)",
+            "ci.yml:1:24: invalid cron expression `* * *` (expected five fields: minute, hour, day of month, month, day of week)",
         ),
         (
             "name: ${{ github.ref }}\non: push\njobs: {a: {runs-on: x, steps: []}}",
-            "ci.yml:1:7: an expression is not allowed here (write the value itself)",
+            "ci.yml:1:7: an expression is not allowed here (use a literal value)",
         ),
         (
             "on: push\non: push\njobs: {}",
-            "ci.yml:2:1: `on` is already defined in this mapping (a key may stand once, in whatever case)",
+            "ci.yml:2:1: `on` is already defined in this mapping (keys must be unique, ignoring case)",
         ),
         (
             "on: push\njobs: {}\n---\nmore: 1",
-            "ci.yml:3:1: a second document begins here, only one is allowed",
+            "ci.yml:3:1: found a second YAML document; only one is allowed",
         ),
         (
             "on: !!set push\njobs: {}",
-            "ci.yml:1:5: the tag `tag:yaml.org,2002:set` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
+            "ci.yml:1:5: the tag `tag:yaml.org,2002:set` is not supported (YAML reads a leading `!` as a tag; put the value in quotes)",
         ),
     ] {
         check(text, wanted);
@@ -86,64 +86,67 @@ fn every_mistake_in_a_job_has_a_position_and_a_hint() {
     for (job, wanted) in [
         (
             "    steps: [{run: x}]\n",
-            "ci.yml:4:5: `runs-on` is missing in this job (as in `runs-on: ubuntu-latest`)",
+            "ci.yml:4:5: `runs-on` is missing in this job (for example, `runs-on: ubuntu-latest`)",
         ),
-        ("    runs-on: []\n    steps: [{run: x}]\n", "ci.yml:4:14: `runs-on` names no label"),
+        (
+            "    runs-on: []\n    steps: [{run: x}]\n",
+            "ci.yml:4:14: `runs-on` must contain at least one label",
+        ),
         (
             "    runs-on: x\n    step: []\n",
             "ci.yml:5:5: unknown key `step` in a job (did you mean `steps`?)",
         ),
         (
             "    runs-on: x\n    steps: {run: x}\n",
-            "ci.yml:5:12: `steps` is a mapping, want a sequence",
+            "ci.yml:5:12: `steps` must be a sequence, found a mapping",
         ),
         (
             "    runs-on: x\n    steps: [{name: x}]\n",
-            "ci.yml:5:13: a step has neither `run` nor `uses`",
+            "ci.yml:5:13: a step requires `run` or `uses`",
         ),
         (
             "    runs-on: x\n    steps: [{run: x, uses: actions/checkout@v4}]\n",
-            "ci.yml:5:22: a step has both `run` and `uses` (make two steps of it)",
+            "ci.yml:5:22: a step cannot have both `run` and `uses` (split it into two steps)",
         ),
         (
             "    runs-on: x\n    steps: [{run: x, with: {a: b}}]\n",
-            "ci.yml:5:22: `with` does not go with `run`",
+            "ci.yml:5:22: `with` cannot be used with `run`",
         ),
         (
             "    runs-on: x\n    steps: [{run: x, shell: fish}]\n",
-            "ci.yml:5:29: unknown shell `fish` (want `bash`, `sh`, `python`, `pwsh`, or a command with `{0}` for the script's file)",
+            "ci.yml:5:29: unknown shell `fish` (expected `bash`, `sh`, `python`, `pwsh`, or a command with `{0}` in place of the script path)",
         ),
         (
             "    runs-on: x\n    steps: [{uses: checkout}]\n",
-            "ci.yml:5:20: `checkout` names no action (want `{org}/{repo}[/path]@ref`, as in `actions/checkout@v4`, or `./path`)",
+            "ci.yml:5:20: invalid action reference `checkout` (expected `{org}/{repo}[/path]@ref`, as in `actions/checkout@v4`, or `./path`)",
         ),
         (
             "    runs-on: x\n    steps: [{id: a, run: x}, {id: A, run: x}]\n",
-            "ci.yml:5:35: the step id `A` is already used in this job (ids differ in more than case)",
+            "ci.yml:5:35: step id `A` is already used in this job (step ids must be unique, ignoring case)",
         ),
         (
             "    runs-on: x\n    steps: [{id: __a, run: x}]\n",
-            "ci.yml:5:18: the id `__a` starts with `__` (such ids are for those that the farm makes up)",
+            "ci.yml:5:18: id `__a` must not start with `__` (this prefix is reserved for generated ids)",
         ),
         (
             "    runs-on: x\n    timeout-minutes: soon\n    steps: []\n",
-            "ci.yml:5:22: `timeout-minutes` is a string, want a number or an expression",
+            "ci.yml:5:22: `timeout-minutes` must be a number or an expression, found a string",
         ),
         (
             "    runs-on: x\n    continue-on-error: 'yes'\n    steps: []\n",
-            "ci.yml:5:24: `continue-on-error` is a string, want `true`, `false` or an expression",
+            "ci.yml:5:24: `continue-on-error` must be `true`, `false` or an expression, found a string",
         ),
         (
             "    runs-on: x\n    strategy: {matrix: {os: []}}\n    steps: []\n",
-            "ci.yml:5:29: the matrix vector `os` has no values",
+            "ci.yml:5:29: matrix variable `os` has no values",
         ),
         (
             "    runs-on: x\n    permissions: {contents: all}\n    steps: []\n",
-            "ci.yml:5:29: `contents` is `all` (want `read`, `write` and `none`)",
+            "ci.yml:5:29: invalid value `all` for permission `contents` (valid values: `read`, `write` and `none`)",
         ),
         (
             "    runs-on: x\n    needs: b\n    steps: []\n",
-            "ci.yml:5:12: job `a` needs `b`, which is no job (the jobs are `a`)",
+            "ci.yml:5:12: job `a` needs unknown job `b` (defined jobs: `a`)",
         ),
     ] {
         check(&format!("on: push\njobs:\n  a:\n{job}"), wanted);
@@ -156,47 +159,47 @@ fn bad_expressions_are_pointed_at() {
     for (rest, wanted) in [
         (
             "    steps:\n      - run: |\n          ${{ x }}\n          ${{ github }}\n          ${{ github }}\n",
-            "ci.yml:7:15: bad expression: Unrecognized named-value: 'x' (here an expression may use `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `secrets`, `steps`, `job`, `runner` and `env`)",
+            "ci.yml:7:15: invalid expression: Unrecognized named-value: 'x' (contexts available here: `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `secrets`, `steps`, `job`, `runner` and `env`)",
         ),
         (
             "    steps:\n      - run: |\n          ${{ a( }}\n          ${{ github }}\n          ${{ github }}\n",
-            "ci.yml:7:16: bad expression: Unexpected end of expression: '(' (something is to follow: a value, or the bracket that closes)",
+            "ci.yml:7:16: invalid expression: Unexpected end of expression: '(' (expected a value or a closing bracket)",
         ),
         (
             "    if: github.ref = 1\n    steps: []\n",
-            "ci.yml:5:20: bad expression: Unexpected symbol: '=' (`stead expr 'EXPRESSION'` tries an expression on its own)",
+            "ci.yml:5:20: invalid expression: Unexpected symbol: '=' (run `stead expr 'EXPRESSION'` to test an expression)",
         ),
         (
             "    if: ${{ matrix.os }}\n    steps: []\n",
-            "ci.yml:5:13: bad expression: Unrecognized named-value: 'matrix' (here an expression may use `github`, `inputs`, `vars` and `needs`)",
+            "ci.yml:5:13: invalid expression: Unrecognized named-value: 'matrix' (contexts available here: `github`, `inputs`, `vars` and `needs`)",
         ),
         (
             "    steps: [{run: x, if: secrets.a}]\n",
-            "ci.yml:5:26: bad expression: Unrecognized named-value: 'secrets' (here an expression may use `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
+            "ci.yml:5:26: invalid expression: Unrecognized named-value: 'secrets' (contexts available here: `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
         ),
         (
             "    steps: [{run: x, if: \"success('a')\"}]\n",
-            "ci.yml:5:27: bad expression: Too many parameters supplied: 'success' (`stead expr 'EXPRESSION'` tries an expression on its own)",
+            "ci.yml:5:27: invalid expression: Too many parameters supplied: 'success' (run `stead expr 'EXPRESSION'` to test an expression)",
         ),
         (
             "    steps:\n      - run: |\n          first\n          echo ${{ foo.bar }}\n",
-            "ci.yml:8:20: bad expression: Unrecognized named-value: 'foo' (here an expression may use `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `secrets`, `steps`, `job`, `runner` and `env`)",
+            "ci.yml:8:20: invalid expression: Unrecognized named-value: 'foo' (contexts available here: `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `secrets`, `steps`, `job`, `runner` and `env`)",
         ),
         (
             "    steps: [{run: 'a ${{ github.sha'}]\n",
-            "ci.yml:5:22: bad expression: the expression is not closed: `${{` without `}}` (an expression is written `${{ … }}`)",
+            "ci.yml:5:22: invalid expression: `${{` has no closing `}}` (write an expression as `${{ … }}`)",
         ),
         (
             "    steps: [{run: 'a ${{ }}'}]\n",
-            "ci.yml:5:22: bad expression: an expression was expected between `${{` and `}}` (an expression is written `${{ … }}`)",
+            "ci.yml:5:22: invalid expression: nothing between `${{` and `}}` (write an expression as `${{ … }}`)",
         ),
         (
             "    steps: [{run: '${{ \"a\" }}'}]\n",
-            "ci.yml:5:24: bad expression: Unexpected symbol: '\"a\"' (strings in expressions stand in single quotes)",
+            "ci.yml:5:24: invalid expression: Unexpected symbol: '\"a\"' (use single quotes for strings in expressions)",
         ),
         (
             "    name: ${{ hashFiles('a') }}\n    steps: []\n",
-            "ci.yml:5:15: bad expression: Unrecognized function: 'hashFiles' (here an expression may call `case`, `contains`, `endsWith`, `format`, `fromJSON`, `join`, `startsWith` and `toJSON`)",
+            "ci.yml:5:15: invalid expression: Unrecognized function: 'hashFiles' (functions available here: `case`, `contains`, `endsWith`, `format`, `fromJSON`, `join`, `startsWith` and `toJSON`)",
         ),
     ] {
         check(&job(rest), wanted);
@@ -209,7 +212,7 @@ fn a_circle_of_needs_is_named() {
         &format!(
             "on: push\njobs:\n  a:\n    needs: c\n    runs-on: x\n{STEPS}  b:\n    needs: [A]\n    runs-on: x\n{STEPS}  c:\n    needs: b\n    runs-on: x\n{STEPS}"
         ),
-        "ci.yml:4:12: the jobs need each other in a circle: a → c → b → a (take one of these `needs` away)",
+        "ci.yml:4:12: dependency cycle in `needs`: a → c → b → a (remove one of these dependencies)",
     );
 }
 
@@ -229,10 +232,13 @@ fn steps_that_wait_for_others_say_for_whom() {
     for (steps, wanted) in [
         ("{id: a, run: x, background: true}, {wait: A}, {wait-all: }, {cancel: a}", ""),
         ("{parallel: [{run: x}, {uses: actions/checkout@v6}]}, {wait-all: true}", ""),
-        ("{run: x}, {wait: a}", "5:30: warning: `a` is no step in the background before this one"),
-        ("{parallel: [{wait-all: }]}", "5:25: `wait-all` cannot stand in `parallel`"),
+        ("{run: x}, {wait: a}", "5:30: warning: no earlier background step has the id `a`"),
+        ("{parallel: [{wait-all: }]}", "5:25: `wait-all` is not allowed in `parallel`"),
         ("{wait-all: , if: always()}", "5:26: unknown key `if` in a step with `wait-all`"),
-        ("{run: x, background: maybe}", "5:34: `background` is a string, want `true` or `false`"),
+        (
+            "{run: x, background: maybe}",
+            "5:34: `background` must be `true` or `false`, found a string",
+        ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps: [{steps}]\n");
         let parsed = parse("ci.yml", text.as_bytes(), None);
@@ -250,19 +256,19 @@ fn steps_that_wait_for_others_say_for_whom() {
 fn mistakes_in_containers_are_told() {
     for (rest, wanted) in [
         ("container: {env: {}}", "5:16: `image` is missing in `container`"),
-        ("container: {image: x, ports: 80}", "5:34: `ports` is a number, want a sequence"),
+        ("container: {image: x, ports: 80}", "5:34: `ports` must be a sequence, found a number"),
         (
             "services: {a: {image: x, credentials: {username: u}}}",
             "5:43: `password` is missing in `credentials`",
         ),
         (
             "services: {a: x, A: x}",
-            "5:22: `A` is already defined in this mapping (a key may stand once, in whatever case)",
+            "5:22: `A` is already defined in this mapping (keys must be unique, ignoring case)",
         ),
-        ("services: {a: ''}", "5:19: the service's image is empty"),
+        ("services: {a: ''}", "5:19: the service image must not be empty"),
         (
             "services: {a: '${{ secrets.x }}'}",
-            "5:24: bad expression: Unrecognized named-value: 'secrets' (here an expression may use `github`, `inputs`, `vars`, `needs`, `strategy` and `matrix`)",
+            "5:24: invalid expression: Unrecognized named-value: 'secrets' (contexts available here: `github`, `inputs`, `vars`, `needs`, `strategy` and `matrix`)",
         ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    {rest}\n{STEPS}");
@@ -297,13 +303,13 @@ jobs:
 ";
     let told = parse("ci.yml", text.as_bytes(), None).unwrap_err();
     let told: Vec<_> = told.iter().map(|one| (one.warning, one.line, &one.message[..])).collect();
-    let stranger = "`github.head_ref` is written by strangers, and becomes part of this script";
+    let stranger = "`github.head_ref` is untrusted input, and using it directly in a script allows script injection";
     assert_eq!(
         told,
         [
-            (false, 10, "`some` names no action"),
+            (false, 10, "invalid action reference `some`"),
             (true, 6, stranger),
-            (true, 7, "`some/action@main` can change without this file changing"),
+            (true, 7, "`some/action@main` is not pinned, so its code can change at any time"),
         ]
     );
 }
@@ -332,11 +338,11 @@ fn files_made_to_be_slow_are_read_in_time() {
 fn files_that_are_no_text_or_too_large_are_refused() {
     let text = b"on: push\nname: \xc3\xa4\xff\n";
     let errors = parse("ci.yml", text, None).unwrap_err();
-    assert_eq!(errors[0].to_string(), "ci.yml:2:8: this is not UTF-8 (save the file as UTF-8)");
+    assert_eq!(errors[0].to_string(), "ci.yml:2:8: invalid UTF-8 (save the file as UTF-8)");
     let errors = parse("ci.yml", &vec![b'#'; 2 << 20], None).unwrap_err();
     assert_eq!(
         errors[0].to_string(),
-        "ci.yml: the file has 2097152 bytes, at most 1048576 are allowed"
+        "ci.yml: the file is too large: 2097152 bytes, the limit is 1048576"
     );
 }
 
@@ -374,19 +380,19 @@ fn yaml_bombs_are_refused_in_time() {
         laughs.push_str(&format!("a{n}: &a{n} [{}]\n", vec![alias; 10].join(", ")));
     }
     let message = &parse("ci.yml", laughs.as_bytes(), None).unwrap_err()[0].message;
-    assert!(message.starts_with("too large"), "{message}");
+    assert!(message.starts_with("the file is too large"), "{message}");
     let long = format!("a: &a {}\nb: [{}]\n", "x".repeat(500_000), vec!["*a"; 100].join(", "));
     let message = &parse("ci.yml", long.as_bytes(), None).unwrap_err()[0].message;
-    assert!(message.starts_with("too large"), "{message}");
+    assert!(message.starts_with("the file is too large"), "{message}");
     for open in ["[", "{a: ", "- "] {
         let deep = open.repeat(100_000);
         assert!(parse("ci.yml", deep.as_bytes(), None).is_err());
     }
     let deep = format!("{}x{}", "[".repeat(51), "]".repeat(51));
-    check(&deep, "ci.yml:1:51: nested deeper than 50 levels");
+    check(&deep, "ci.yml:1:51: YAML is nested more than 50 levels deep");
     check(
         "a: &a [*a]",
-        "ci.yml:1:8: the alias stands inside what it names (an alias can only repeat what ends before it)",
+        "ci.yml:1:8: recursive alias (an alias cannot be used inside the value that its anchor defines)",
     );
 }
 

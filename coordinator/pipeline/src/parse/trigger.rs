@@ -149,7 +149,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Vec<Trigger> {
             entries.iter().filter_map(|(key, value)| trigger(reader, key, Some(value))).collect()
         }
         Kind::Sequence(items) if items.is_empty() => {
-            reader.error(node.place, "`on` names no event");
+            reader.error(node.place, "`on` must contain at least one event");
             Vec::new()
         }
         _ => {
@@ -165,7 +165,7 @@ pub fn is_event(name: &str) -> bool {
 }
 
 fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Option<Trigger> {
-    let text = reader.name(name, "the event")?;
+    let text = reader.name(name, "the event name")?;
     let Some(known) = EVENTS.iter().find(|event| event.name == text) else {
         let names: Vec<&str> = EVENTS.iter().map(|event| event.name).collect();
         let hint = reader.did_you_mean(&text, &names).unwrap_or_default();
@@ -179,7 +179,7 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
     match (known.name, &config) {
         ("schedule", Some(config)) => schedule(reader, config, &mut trigger),
         ("schedule", None) => {
-            reader.error(name.place, "`schedule` has no `cron`");
+            reader.error(name.place, "`schedule` requires a `cron` entry");
         }
         (_, None) => (),
         ("workflow_dispatch", Some(config)) => dispatch(reader, config, &mut trigger),
@@ -218,7 +218,7 @@ fn lenient<'n>(
     });
     let unknown = Vec::from_iter(unknown.take(IGNORED_MAX));
     for (place, name) in &unknown {
-        let hint = reader.did_you_mean(name, known).unwrap_or_else(|| "take it out".to_owned());
+        let hint = reader.did_you_mean(name, known).unwrap_or_else(|| "remove the key".to_owned());
         reader.warning(*place, format!("`{name}` in {what} has no effect, as on GitHub"), hint);
     }
     let all = known.iter().copied().chain(unknown.iter().map(|(_, name)| name.as_str()));
@@ -237,7 +237,7 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
         // Nothing is no filter; but a workflow that means tags alone must not start on branches.
         if node.is_null() && (name != "tags" || fields.get("branches").is_some()) {
             let place = fields.key_place(name).unwrap_or(node.place);
-            reader.warning(place, format!("`{name}` is empty, and has no effect"), "take it out");
+            reader.warning(place, format!("`{name}` is empty and has no effect"), "remove the key");
             continue;
         }
         let patterns = reader.names(node, &format!("`{name}`"));
@@ -247,7 +247,7 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
         if let Some(long) = patterns.iter().find(|one| one.chars().count() > PATTERN_CHARS_MAX) {
             let count = long.chars().count();
             let message = format!(
-                "a pattern has {count} characters, at most {PATTERN_CHARS_MAX} are allowed"
+                "pattern is too long: {count} characters, the limit is {PATTERN_CHARS_MAX}"
             );
             reader.error(node.place, message);
         }
@@ -261,8 +261,8 @@ fn check_types(reader: &mut Reader<'_>, event: &Event, node: &Node, types: &[Str
         if !event.types.contains(&name.as_str()) {
             let hint = reader
                 .did_you_mean(name, event.types)
-                .unwrap_or_else(|| format!("it knows {}", list(event.types.iter().copied())));
-            let message = format!("`{}` has no activity type `{name}`", event.name);
+                .unwrap_or_else(|| format!("valid types: {}", list(event.types.iter().copied())));
+            let message = format!("unknown activity type `{name}` for `{}`", event.name);
             reader.warning(node.place, message, hint);
         }
     }
@@ -276,8 +276,10 @@ fn one_of(reader: &mut Reader<'_>, fields: &Fields<'_>, what: &str) {
         if let (Some(_), Some(place)) = (fields.get(name), fields.key_place(ignore)) {
             reader.warning(
                 place,
-                format!("{what} has both `{name}` and `{ignore}`, GitHub takes only one"),
-                format!("put `!` before what `{name}` is to leave out"),
+                format!(
+                    "{what} has both `{name}` and `{ignore}`, but GitHub allows only one of them"
+                ),
+                format!("use only `{name}`, and prefix the patterns to exclude with `!`"),
             );
         }
     }
@@ -296,8 +298,8 @@ fn schedule(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
         };
         let Some(cron) = reader.name(node, "`cron`") else { continue };
         if !is_cron(&cron) {
-            let message = format!("`{cron}` is no cron pattern");
-            let hint = "want five fields: minute, hour, day of month, month, day of week";
+            let message = format!("invalid cron expression `{cron}`");
+            let hint = "expected five fields: minute, hour, day of month, month, day of week";
             reader.error_with(node.place, message, hint);
         }
         lint::never_due(reader, node.place, &cron);
@@ -332,7 +334,7 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     }
     if let Some(node) = fields.get("secrets").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`secrets`").unwrap_or(&[]) {
-            let Some(name) = reader.name(key, "the secret's name") else { continue };
+            let Some(name) = reader.name(key, "the secret name") else { continue };
             lint::reserved(reader, key.place, &name);
             let known = ["description", "required"];
             let fields =
@@ -344,7 +346,7 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     if let Some(node) = fields.get("outputs").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
             let known = ["description", "value"];
-            let Some(name) = reader.name(key, "the output's name") else { continue };
+            let Some(name) = reader.name(key, "the output name") else { continue };
             let Some(fields) = reader.fields(value, "the output", &known, &[]) else { continue };
             match fields.get("value") {
                 Some(value) => {
@@ -363,7 +365,7 @@ const INPUT_KEYS: &[&str] =
 fn inputs(reader: &mut Reader<'_>, node: &Node, called: bool) -> Vec<Input> {
     let (mut inputs, mut names) = (Vec::new(), Names::default());
     for (key, value) in reader.mapping(node, "`inputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the input's name") else { continue };
+        let Some(name) = reader.name(key, "the input name") else { continue };
         if !names.insert(&name) {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
@@ -389,7 +391,7 @@ fn input(
     let kind = match fields.get("type") {
         Some(node) => input_kind(reader, node, called)?,
         None if called => {
-            reader.error(fields.place, format!("`type` of the input `{name}` is missing"));
+            reader.error(fields.place, format!("`type` is missing in input `{name}`"));
             return None;
         }
         None => InputKind::String,
@@ -405,7 +407,7 @@ fn input(
         Vec::from_iter(options.filter_map(|option| reader.literal(option, "`options`")))
     });
     if kind == InputKind::Choice && options.as_ref().is_none_or(Vec::is_empty) {
-        let message = format!("the input `{name}` is a choice without `options`");
+        let message = format!("input `{name}` has type `choice` but no `options`");
         reader.error(fields.place, message);
     }
     let options = options.unwrap_or_default();
@@ -427,15 +429,15 @@ fn input_kind(reader: &mut Reader<'_>, node: &Node, called: bool) -> Option<Inpu
     if kind.is_some() {
         return kind;
     }
-    let message = format!("unknown type `{text}` of an input");
+    let message = format!("unknown input type `{text}`");
     if called {
-        let hint = "want `string`, `boolean` or `number`";
+        let hint = "expected `string`, `boolean` or `number`";
         reader.error_with(node.place, message, hint);
         return None;
     }
     // GitHub takes any, and shows a field for text.
-    let hint =
-        "it counts as `string`; there are `boolean`, `number`, `choice` and `environment`, too";
+    let hint = "the input is treated as `string`; the other types are `boolean`, `number`, \
+                `choice` and `environment`";
     reader.warning(node.place, message, hint);
     Some(InputKind::String)
 }
@@ -468,10 +470,10 @@ fn default_value(
             InputKind::Number => "a number".to_owned(),
             _ => format!("one of {}", list(options.iter().map(String::as_str))),
         };
-        let message = format!("the default is `{text}`, want {wanted}");
+        let message = format!("`default` must be {wanted}, found `{text}`");
         match called {
             true => reader.error(node.place, message),
-            false => reader.warning(node.place, message, "it counts as none"),
+            false => reader.warning(node.place, message, "the default is ignored"),
         }
         return None;
     }

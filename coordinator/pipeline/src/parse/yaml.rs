@@ -129,7 +129,7 @@ impl Node {
     /// What it is, for messages.
     pub(super) fn describe(&self) -> &'static str {
         match &self.kind {
-            Kind::Scalar { value: Value::Null, .. } => "nothing",
+            Kind::Scalar { value: Value::Null, .. } => "an empty value",
             Kind::Scalar { value: Value::Bool(_), .. } => "a boolean",
             Kind::Scalar { value: Value::Number(_), .. } => "a number",
             Kind::Scalar { .. } => "a string",
@@ -218,7 +218,7 @@ fn put_back(place: Place, moved: &BTreeSet<u32>) -> Place {
     Place { column: place.column.saturating_sub(by).max(1), ..place }
 }
 
-const NOT_YAML: &str = "this is not YAML";
+const NOT_YAML: &str = "invalid YAML";
 
 /// What the parser says of a `: ` within a text.
 const IN_TEXT: &str = "mapping values are not allowed";
@@ -233,10 +233,13 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
             place: place(error.marker()),
             message: format!("{NOT_YAML}: {}", error.info()),
             hint: Some(match error.info().contains(IN_TEXT) {
-                true => "a text with `: ` in it wants quotes, or its own line below `|`",
-                false if error.info().starts_with("unexpected character") => "a value that begins with it wants quotes",
+                true => "quote a value that contains `: `, or write it as a `|` block",
+                false if error.info().starts_with("unexpected character") => {
+                    "quote a value that starts with this character"
+                }
                 false => {
-                    "look for wrong indentation and for an open quote or bracket, here and just before"
+                    "check this line and the lines above for wrong indentation or an unclosed \
+                     quote or bracket"
                 }
             }),
         })?;
@@ -293,7 +296,7 @@ impl Builder {
             Event::DocumentStart(_) => {
                 self.documents += 1;
                 if self.documents > 1 {
-                    return Err(fail(place, "a second document begins here, only one is allowed"));
+                    return Err(fail(place, "found a second YAML document; only one is allowed"));
                 }
                 Ok(())
             }
@@ -319,8 +322,8 @@ impl Builder {
                 let node = self.anchors.get(&anchor).cloned();
                 let mut node = node.ok_or_else(|| YamlError {
                     place,
-                    message: "the alias stands inside what it names".to_owned(),
-                    hint: Some("an alias can only repeat what ends before it"),
+                    message: "recursive alias".to_owned(),
+                    hint: Some("an alias cannot be used inside the value that its anchor defines"),
                 })?;
                 node.place = place;
                 self.put(node, 0)
@@ -330,7 +333,7 @@ impl Builder {
 
     fn open(&mut self, place: Place, anchor: usize, contents: Contents) -> Result<(), YamlError> {
         if self.open.len() == DEPTH_MAX {
-            let message = format!("nested deeper than {DEPTH_MAX} levels");
+            let message = format!("YAML is nested more than {DEPTH_MAX} levels deep");
             return Err(fail(place, message));
         }
         self.open.push(Open { place, anchor, contents });
@@ -366,9 +369,10 @@ impl Builder {
             return Err(YamlError {
                 place,
                 message: format!(
-                    "too large: more than {NODES_MAX} values or {TEXT_BYTES_MAX} bytes of text"
+                    "the file is too large: more than {NODES_MAX} values or {TEXT_BYTES_MAX} \
+                     bytes of text"
                 ),
-                hint: Some("aliases count as often as they repeat a value"),
+                hint: Some("each use of an alias counts as a full copy of its value"),
             });
         }
         if anchor > 0 {
@@ -399,13 +403,16 @@ fn sum<'a>(nodes: impl Iterator<Item = &'a Node>) -> (usize, usize) {
 /// Keys are scalars and differ in more than case.
 fn check_key(key: &Node, keys: &mut BTreeSet<String>) -> Result<(), YamlError> {
     let Some(text) = key.text() else {
-        return Err(fail(key.place, format!("{} is no key, want a string", key.describe())));
+        return Err(fail(
+            key.place,
+            format!("a mapping key must be a string, found {}", key.describe()),
+        ));
     };
     if !keys.insert(fold_case(&text)) {
         return Err(YamlError {
             place: key.place,
             message: format!("`{text}` is already defined in this mapping"),
-            hint: Some("a key may stand once, in whatever case"),
+            hint: Some("keys must be unique, ignoring case"),
         });
     }
     Ok(())
@@ -431,7 +438,7 @@ fn check_tag(tag: Option<&Tag>, wanted: &str, place: Place) -> Result<(), YamlEr
 fn unknown_tag(tag: &Tag, place: Place) -> YamlError {
     let message = format!("the tag `{}{}` is not supported", tag.handle, tag.suffix);
     // Also `!` alone, which YAML would drop: `run: ! grep` would mean the opposite.
-    let hint = "to YAML a value that begins with `!` has a tag: put the value in quotes";
+    let hint = "YAML reads a leading `!` as a tag; put the value in quotes";
     YamlError { place, message, hint: Some(hint) }
 }
 
@@ -463,7 +470,7 @@ fn resolve(
         return Ok(value);
     }
     let name = name.unwrap_or_default();
-    Err(fail(place, format!("`{text}` is not of the type `!!{name}`")))
+    Err(fail(place, format!("`{text}` is not a valid `!!{name}` value")))
 }
 
 fn core_value(text: &str) -> Value {

@@ -21,7 +21,9 @@ impl Planner<'_> {
         let Site::Alone(alone) = self.submission.site else { return None };
         let is_named = alone.environments.iter().any(|one| fold_case(one) == fold_case(name));
         (!is_named).then(|| {
-            Verdict::LeaveOut(format!("{DEPLOYS_TO} `{name}`: `--environment {name}` runs it"))
+            Verdict::LeaveOut(format!(
+                "{DEPLOYS_TO} `{name}`; pass `--environment {name}` to run it"
+            ))
         })
     }
 
@@ -40,7 +42,8 @@ impl Planner<'_> {
         }
         if let Some((label, meant)) = missing.iter().find_map(|it| Some((it, meant_by(it)?))) {
             return Err(format!(
-                "it runs on `{label}`: did you mean `{meant}`? If not, `--labels {label}` runs it here"
+                "unknown label `{label}` in `runs-on`: did you mean `{meant}`? If not, pass \
+                 `--labels {label}` to run the job here"
             ));
         }
         let (named, given) = (missing.join("`, `"), missing.join(","));
@@ -49,9 +52,11 @@ impl Planner<'_> {
             |label: &&str| OTHER_SYSTEMS.iter().any(|it| label.to_lowercase().starts_with(it));
         let hint = match missing.iter().any(is_other) {
             true => String::new(),
-            false => format!(": `--labels {given}` runs it all the same"),
+            false => format!("; pass `--labels {given}` to run it anyway"),
         };
-        Ok(Some(Verdict::LeaveOut(format!("{RUNS_ON} `{named}`, which this machine is not{hint}"))))
+        Ok(Some(Verdict::LeaveOut(format!(
+            "{RUNS_ON} `{named}`, which does not match this machine{hint}"
+        ))))
     }
 
     /// For what needs these jobs, of whose legs some run here: the words with which it would not miss the others. None where
@@ -87,7 +92,7 @@ impl Planner<'_> {
             values.into_iter().map(move |value| format!("--matrix {key}={value}"))
         });
         let words = Vec::from_iter(BTreeSet::from_iter(words)).join(" ");
-        Some(format!("; `{words}` runs it behind the legs that can run here"))
+        Some(format!("; pass `{words}` to run it after the local matrix jobs"))
     }
 
     /// The key of its matrix that says where a job runs, the values with which that is here, and the others.

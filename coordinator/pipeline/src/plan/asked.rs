@@ -16,8 +16,11 @@ use super::results::Results;
 use super::{PlannedJob, SoFar, Verdict, plan_pipeline};
 use crate::pipeline::{Job, Pipeline};
 
-/// Key and name of the job that fails in place of what is missed. No job of a pipeline has such a key.
+/// Key of the job that fails in place of what is missed. No job of a pipeline has such a key.
 const MISSED: &str = "what was asked for";
+
+/// Display name of that job.
+const MISSED_NAME: &str = "Check requested jobs";
 
 /// Through how many jobs the one is looked for that keeps another from running.
 const FOLLOWED_MAX: usize = 16;
@@ -67,7 +70,7 @@ impl Planner<'_> {
             return Err(why);
         }
         if all.iter().all(|it| it.key != MISSED) {
-            let (key, name) = (MISSED.to_owned(), MISSED.to_owned());
+            let (key, name) = (MISSED.to_owned(), MISSED_NAME.to_owned());
             last.push(PlannedJob { key, name, ..self.decided(job, Verdict::Fail(why)) });
         }
         Ok(())
@@ -77,13 +80,13 @@ impl Planner<'_> {
         let (part, jobs) = (self.submission.part, &self.pipeline.jobs);
         if part.is_whole() {
             let cause = self.cause(all, all.iter().collect(), jobs.iter())?;
-            return Some(format!("no job runs here: {cause}"));
+            return Some(format!("no job can run here: {cause}"));
         }
         let by_id = part.jobs.iter().find_map(|key| {
             let own = all.iter().filter(|it| outermost(it.key) == key).collect();
             let cause = self.cause(all, own, jobs.iter().filter(|job| job.key == *key))?;
             let is_itself = cause.starts_with(&format!("`{key}` "));
-            Some(if is_itself { cause } else { format!("`{key}` does not run: {cause}") })
+            Some(if is_itself { cause } else { format!("`{key}` cannot run: {cause}") })
         });
         let mut values =
             part.matrix.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)));
@@ -101,10 +104,10 @@ impl Planner<'_> {
         let is_unseen = self.wanted_legs.unwritten.contains(&(key, value))
             && own.iter().all(|it| it.skipped.is_some());
         match self.cause(all, own, owners()) {
-            Some(cause) => Some(format!("no leg with `{key}={value}` runs: {cause}")),
+            Some(cause) => Some(format!("no matrix job with `{key}={value}` can run: {cause}")),
             // Nothing else would show that it is no slip.
             None if is_unseen && all.iter().all(|it| !it.has_failed) => {
-                Some(format!("no job runs whose matrix might have `{key}={value}`"))
+                Some(format!("every job whose matrix might have `{key}={value}` was skipped"))
             }
             None => None,
         }
@@ -123,7 +126,7 @@ impl Planner<'_> {
         own.retain(|it| it.is_left_out());
         let missed = BTreeSet::from_iter(own.iter().map(|it| outermost(it.key)));
         let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
-        let told = |it: &Fate<'_>| Some(format!("`{}` is left out ({})", it.key, it.own_reason()?));
+        let told = |it: &Fate<'_>| Some(format!("`{}` is excluded ({})", it.key, it.own_reason()?));
         // First the way that their reasons tell: of the others that are left out, none may matter.
         let next = |it: &&Fate<'_>| {
             let need = it.depends_on()?;

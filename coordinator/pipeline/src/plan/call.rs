@@ -263,7 +263,8 @@ impl<'a> Planner<'a> {
             if groups.len() == 1 && call.pipeline.is_one_job() {
                 callee.within.group = groups.pop();
             } else if !groups.is_empty() && !callee.has_whole_keys() {
-                let why = "with `concurrency` the calling jobs need shorter ids";
+                let why = "the ids of the calling jobs are too long to be used with `concurrency`; \
+                     shorten them";
                 return Err(self.wrong(&call.workflow, why));
             }
             callee.within.locks = groups;
@@ -333,7 +334,8 @@ impl<'a> Planner<'a> {
         let outputs = outputs.iter().map(|(name, text)| {
             let value = self.value("value", text, &contexts)?;
             if !value.is_primitive() {
-                let why = format!("the output `{name}` wants a text, as `toJSON` gives");
+                let why =
+                    format!("output `{name}` must be a string; convert the value with `toJSON`");
                 return Err(self.wrong(text, why));
             }
             Ok((name.clone(), value.to_text()))

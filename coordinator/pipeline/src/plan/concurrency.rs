@@ -20,9 +20,10 @@ impl Planner<'_> {
                 "" | "single" => false,
                 "max" => true,
                 other => {
-                    return Err(
-                        self.wrong(text, format!("`queue` is `{other}`, want `single` or `max`"))
-                    );
+                    return Err(self.wrong(
+                        text,
+                        format!("`queue` must be `single` or `max`, found `{other}`"),
+                    ));
                 }
             };
         }
@@ -47,7 +48,8 @@ impl Planner<'_> {
             "" | "false" => false,
             "true" => true,
             other => {
-                let why = format!("`cancel-in-progress` is `{other}`, want `true` or `false`");
+                let why =
+                    format!("`cancel-in-progress` must be `true` or `false`, found `{other}`");
                 return Err(self.wrong(at, why));
             }
         };

@@ -39,7 +39,7 @@ impl Planner<'_> {
             other if other.to_text().is_empty() => Ok(Vec::new()),
             other => {
                 let other = other.to_text();
-                Err(self.wrong(given, format!("`services` is `{other}`, want a mapping")))
+                Err(self.wrong(given, format!("`services` must be a mapping, found `{other}`")))
             }
         }
     }

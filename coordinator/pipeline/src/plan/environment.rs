@@ -42,13 +42,13 @@ impl Planner<'_> {
             }
             // Without its environment it would run unasked.
             Value::Object(_) | Value::Array(_) => {
-                let why = "`environment` comes to a list, or a mapping without `name`";
+                let why = "`environment` evaluates to an array or a mapping without `name`";
                 return Err(self.wrong(&wants.name, why));
             }
             other => (other.to_text(), wants.url.clone()),
         };
         if let Some(text) = job.release.as_ref().filter(|_| name.is_empty()) {
-            let why = "the job deploys a release, and its `environment` comes to no name";
+            let why = "the job deploys a release, but its `environment` evaluates to an empty name";
             return Err(self.wrong(text, why));
         }
         let vars =
@@ -69,7 +69,10 @@ impl Planner<'_> {
             // Else a mistyped output would make it a job that is approved for its commit.
             if release.is_empty() || release.len() > NAMED_BYTES_MAX {
                 let bytes = release.len();
-                let why = format!("`release` comes to {bytes} bytes, want a name or a digest");
+                let why = format!(
+                    "`release` must be a name or a digest of 1 to {NAMED_BYTES_MAX} bytes, \
+                     found {bytes} bytes"
+                );
                 return Err(self.wrong(text, why));
             }
         }

@@ -23,20 +23,23 @@ impl Planner<'_> {
                     let value = self.value("with", text, contexts)?;
                     let is_text = has_expression(&text.value) && matches!(value, Value::String(_));
                     let typed = match input.kind {
-                        InputKind::Boolean if is_text => Err("a boolean, as `fromJSON` gives"),
-                        InputKind::Number if is_text => Err("a number, as `fromJSON` gives"),
+                        InputKind::Boolean if is_text => {
+                            Err("a boolean; convert the string with `fromJSON`")
+                        }
+                        InputKind::Number if is_text => {
+                            Err("a number; convert the string with `fromJSON`")
+                        }
                         _ => typed(input, value),
                     };
                     typed.map_err(|want| {
-                        self.wrong(text, format!("the input `{}` wants {want}", input.name))
+                        self.wrong(text, format!("input `{}` must be {want}", input.name))
                     })?
                 }
                 (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
                     let text = Text { value: text.clone(), ..call.workflow.clone() };
                     let value = self.value("default", &text, contexts)?;
                     typed(input, value).map_err(|want| {
-                        let why =
-                            format!("the default of the input `{}` is not {want}", input.name);
+                        let why = format!("the default of input `{}` must be {want}", input.name);
                         self.wrong(&text, why)
                     })?
                 }
@@ -90,7 +93,7 @@ fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
             if number.is_nan() { Err("a number") } else { Ok(Value::Number(number)) }
         }
         InputKind::String if matches!(value, Value::Object(_) | Value::Array(_)) => {
-            Err("a text: `toJSON(…)` makes one of a mapping or a list")
+            Err("a string; convert an object or array with `toJSON`")
         }
         InputKind::String | InputKind::Choice | InputKind::Environment => {
             Ok(if let Value::String(_) = value { value } else { Value::string(value.to_text()) })

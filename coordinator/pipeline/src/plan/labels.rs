@@ -34,12 +34,15 @@ impl Planner<'_> {
         }
         let at = job.runs_on.labels.first().or(group.as_ref()).cloned().unwrap_or_default();
         if labels.is_empty() {
-            return Err(self.wrong(&at, "`runs-on` comes to no label"));
+            return Err(self.wrong(&at, "`runs-on` evaluates to no labels"));
         }
         let max = LABELS_MAX - OWN_LABELS.len();
         if labels.len() > max {
             let count = labels.len();
-            return Err(self.wrong(&at, format!("`runs-on` has {count} labels, at most {max}")));
+            return Err(self.wrong(
+                &at,
+                format!("`runs-on` has too many labels: {count}, the limit is {max}"),
+            ));
         }
         let mut own: BTreeSet<&str> = job.steps.iter().filter_map(StepSpec::label).collect();
         own.extend(job.steps.iter().any(StepSpec::is_concurrent).then_some(BACKGROUND_LABEL));
@@ -50,7 +53,7 @@ impl Planner<'_> {
     /// Without one the job would run on machines that it is not meant for. GitHub's schema has none that is empty.
     fn check_labels(&self, last: &Text, found: &[String]) -> Result<(), String> {
         if found.iter().any(|label| ["", GROUP_PREFIX].contains(&label.trim())) {
-            let why = format!("`runs-on`: `{}` comes to an empty label", last.value);
+            let why = format!("`runs-on`: `{}` evaluates to an empty label", last.value);
             return Err(self.wrong(last, why));
         }
         Ok(())

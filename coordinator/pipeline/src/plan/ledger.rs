@@ -120,7 +120,7 @@ impl<'a> Ledger<'a> {
             }
             None => {
                 let max = PLAN_BYTES_MAX >> 20;
-                Err(self.refuse(format!("what the jobs of the run are told has over {max} MiB")))
+                Err(self.refuse(format!("the run's job definitions exceed {max} MiB in total")))
             }
         }
     }

@@ -62,10 +62,13 @@ impl<'a> Planner<'a> {
         if let Some(text) = &strategy.computed {
             let wrong = |why: &str| Err(self.wrong(text, format!("`strategy` {why}")));
             let Value::Object(given) = self.value("strategy", text, contexts)? else {
-                return wrong("wants a mapping, as `fromJSON` gives");
+                return wrong("must be a mapping; convert a JSON string with `fromJSON`");
             };
             if given.entries().any(|(key, _)| !Strategy::KEYS.contains(&key)) {
-                return wrong(&format!("takes no keys but `{}`", Strategy::KEYS.join("`, `")));
+                return wrong(&format!(
+                    "has an unknown key; valid keys: `{}`",
+                    Strategy::KEYS.join("`, `")
+                ));
             }
         }
         let mut combinations = None;
@@ -119,9 +122,8 @@ impl<'a> Planner<'a> {
         let minutes = minutes.unwrap_or(TIMEOUT_MINUTES).min(TIMEOUT_MINUTES_MAX);
         if minutes <= 0.0 {
             let at = job.timeout_minutes.clone().unwrap_or_default();
-            return Err(
-                self.wrong(&at, format!("`timeout-minutes` is {minutes}, want more than 0"))
-            );
+            return Err(self
+                .wrong(&at, format!("`timeout-minutes` must be greater than 0, found {minutes}")));
         }
         let continue_on_error =
             self.boolean("continue-on-error", &job.continue_on_error, &contexts)?.unwrap_or(false);
@@ -260,7 +262,11 @@ impl<'a> Planner<'a> {
                                 .entries()
                                 .for_each(|(key, value)| object.insert(key, value.clone()));
                         }
-                        _ => return Err(self.wrong(key, "what is inserted is no object")),
+                        _ => {
+                            return Err(
+                                self.wrong(key, "the value of `${{ insert }}` must be an object")
+                            );
+                        }
                     }
                 }
                 Ok(Value::object(object))

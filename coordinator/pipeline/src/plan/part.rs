@@ -68,12 +68,12 @@ impl Part {
                 let is_called = |job: &&Job| job.name.as_ref().is_some_and(|it| it.value == key);
                 let by_name = pipeline.jobs.iter().find(is_called);
                 let hint = by_name
-                    .map(|job| format!("say its id, `{}`", job.key))
+                    .map(|job| format!("use the job's id, `{}`", job.key))
                     .or_else(|| crate::did_you_mean(key, &known))
-                    .map(|it| format!(": {it}"))
+                    .map(|it| format!(" ({it})"))
                     .unwrap_or_default();
                 return Err(format!(
-                    "there is no job `{key}`; it has `{}`{hint}",
+                    "job `{key}` not found{hint}; the workflow has `{}`",
                     known.join("`, `")
                 ));
             };
@@ -106,13 +106,16 @@ impl Part {
                 |job: &&Job| job.strategy.matrix.is_some() && !Written::of(&[job], key).is_open;
             if all.is_open && !all.is_named && named.iter().any(is_written) {
                 return Err(format!(
-                    "no leg has a `{key}` as the file is written; if an expression gives it, name only that job with `--job`"
+                    "no matrix in the workflow has a literal key `{key}`; if an expression \
+                     produces the key, select only that job with `--job`"
                 ));
             }
             for value in wanted {
                 let together = || {
                     check_value(&of_fitting.values, key, value).map_err(|_| {
-                        format!("no job with `{key}={value}` has all that was asked for together")
+                        format!(
+                            "no job with `{key}={value}` also matches the other `--matrix` values"
+                        )
                     })
                 };
                 match check_value(&all.values, key, value) {
@@ -213,12 +216,14 @@ impl Legs<'_> {
         legs.retain(|_| is_wanted.next().unwrap_or(true));
         match instead {
             _ if !legs.is_empty() => Ok(legs),
-            None => Err(Verdict::Fail(format!("{NO_LEG} together"))),
+            None => Err(Verdict::Fail(
+                "no matrix combination matches all `--matrix` values at once".to_owned(),
+            )),
             // A value that is written nowhere may be a slip, which no later job would find if it needs this one.
-            Some(there) if !self.unwritten.is_empty() => {
-                Err(Verdict::Fail(format!("{NO_LEG}; it has {there}")))
-            }
-            Some(there) => Err(Verdict::LeaveOut(format!("{NO_LEG}; it has {there}"))),
+            Some(there) if !self.unwritten.is_empty() => Err(Verdict::Fail(format!(
+                "no matrix combination matches `--matrix`; available: {there}"
+            ))),
+            Some(there) => Err(Verdict::LeaveOut(format!("{NO_LEG}; available: {there}"))),
         }
     }
 
@@ -307,9 +312,9 @@ impl Written {
 
 fn check_value(values: &[Value], key: &str, wanted: &str) -> Result<(), String> {
     match values {
-        [] => Err(format!("no leg has a `{key}` in its matrix")),
+        [] => Err(format!("no matrix has the key `{key}`")),
         _ if having(values, wanted).is_empty() => {
-            Err(format!("no leg has `{key}={wanted}`; there is {}", told(key, values)))
+            Err(format!("no matrix job has `{key}={wanted}`; available: {}", told(key, values)))
         }
         _ => Ok(()),
     }
@@ -331,7 +336,7 @@ fn having(values: &[Value], wanted: &str) -> Vec<usize> {
 /// For a message.
 fn told(key: &str, values: &[Value]) -> String {
     let pair = |value: &Value| match value {
-        Value::Object(_) => format!("`{key}.NAME=VALUE` of `{}`", text(value)),
+        Value::Object(_) => format!("`{key}.NAME=VALUE` for any field of `{}`", text(value)),
         _ => format!("`{key}={}`", text(value)),
     };
     let there = Vec::from_iter(BTreeSet::from_iter(values.iter().map(pair))).join(", ");

@@ -254,7 +254,8 @@ impl<'a> Planner<'a> {
             "true" => Ok(Some(true)),
             "false" => Ok(Some(false)),
             other => {
-                Err(self.wrong(text, format!("`{what}` is `{other}`, want `true` or `false`")))
+                Err(self
+                    .wrong(text, format!("`{what}` must be `true` or `false`, found `{other}`")))
             }
         }
     }
@@ -273,7 +274,7 @@ impl<'a> Planner<'a> {
         }
         let number = Value::string(value.as_str()).to_number();
         if number.is_nan() {
-            return Err(self.wrong(text, format!("`{what}` is `{value}`, want a number")));
+            return Err(self.wrong(text, format!("`{what}` must be a number, found `{value}`")));
         }
         Ok(Some(number))
     }

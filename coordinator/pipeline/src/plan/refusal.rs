@@ -37,21 +37,23 @@ pub(super) fn refusal(
     match expression::condition(condition, contexts, &ancestors) {
         // Nothing else may tell that this call has not done its work.
         Ok(false) if halt == Halt::Lost => Some(Verdict::Stop(
-            "a newer one has cancelled its call, in their concurrency group".to_owned(),
+            "the calling job was cancelled by a newer run or job in the same concurrency group"
+                .to_owned(),
         )),
         // Likewise: with what has succeeded before, it would be a success.
         Ok(false) if halt == Halt::Cancelled && !planner.within.keys.is_empty() && would_run() => {
-            Some(Verdict::Stop("the run is cancelled".to_owned()))
+            Some(Verdict::Stop("the run was cancelled".to_owned()))
         }
         Ok(false) => Some(skipped(planner, results, (job, condition), contexts, &ancestors)),
         Ok(true) if results.is_behind_withheld(job) && !outlives_cancel(results, job, contexts) => {
-            let why = "a job with an environment before it was cancelled, and its `if` would be false in a cancelled run";
+            let why = "an upstream job with an environment was cancelled, and this job's `if` does \
+                 not allow it to run after a cancellation";
             Some(Verdict::Skip(why.to_owned()))
         }
         Ok(true) => {
             // Nothing was cancelled that `cancelled()` would have to undo: so both must hold.
             let tidies = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
-            let why = "another leg failed, and the matrix has `fail-fast`";
+            let why = "another matrix job failed and `fail-fast` is enabled";
             (halt == Halt::Stopped && !tidies()).then(|| Verdict::Stop(why.to_owned()))
         }
         Err(error) => {
@@ -64,7 +66,7 @@ pub(super) fn refusal(
 /// For who asks how a job ended, and is not heard.
 fn remedy(condition: &str) -> &'static str {
     match condition.contains(".result") {
-        true => "; its `if` counts then only with `always()`, `failure()` or `!cancelled()` in it",
+        true => "; to run it anyway, add `always()`, `failure()` or `!cancelled()` to its `if`",
         false => "",
     }
 }
@@ -98,7 +100,7 @@ fn skipped(
     let seen = || is_false(contexts, ancestors);
     Verdict::Skip(match (need, why) {
         (Some(need), _) if unknown.is_some() || holds() => {
-            let why = format!("{DEPENDS_ON} `{need}`, which was left out, or a part of it");
+            let why = format!("{DEPENDS_ON} `{need}`, which was fully or partly excluded");
             let left_out = needs().filter(|it| results.is_left_out(it)).chain([need]);
             let hint = planner.own_legs(results, left_out.filter_map(|it| results.job(it)));
             // Half of it would be another command.
@@ -107,7 +109,7 @@ fn skipped(
             return Verdict::LeaveOut(why + more.as_deref().unwrap_or(remedy(condition)));
         }
         (Some(need), Some(why)) if asked.is_some() => {
-            seen().unwrap_or_else(|| format!("had `{need}` run, {why}"))
+            seen().unwrap_or_else(|| format!("even if `{need}` had run, {why}"))
         }
         (_, Some(why)) => why,
         (_, None) => whole.why_no_success() + remedy(condition),

@@ -328,12 +328,12 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         let mut way =
             std::iter::successors(Some(self.job), before).take(LOOKED_BACK_MAX).enumerate();
         match way.find_map(|(far, job)| Some((far, worst(job)?))) {
-            _ if self.cancelled => "the run is cancelled".to_owned(),
+            _ if self.cancelled => "the run was cancelled".to_owned(),
             Some((0, ((_, how), key))) => format!("it needs `{key}`, which {how}"),
             Some((_, ((_, how), key))) => {
-                format!("`{key}` {how}, and that counts however far back it is needed")
+                format!("it indirectly needs `{key}`, which {how}")
             }
-            None => "a job before those that it needs did not succeed".to_owned(),
+            None => "a job that it indirectly needs did not succeed".to_owned(),
         }
     }
 

@@ -154,7 +154,7 @@ jobs:
   b: {runs-on: x, needs: a, steps: [{run: b}]}
   c: {runs-on: '${{ fromJSON(''[]'') }}', steps: [{run: c}]}
 ",
-        " -> fail a (ci.yml:3:23: `if`: fromJSON: the text is empty, want JSON), \
+        " -> fail a (ci.yml:3:23: `if`: fromJSON: expected JSON, found an empty string), \
             fail c (ci.yml:5:16: `runs-on` comes to no label), skip b; complete",
     );
     check(
@@ -212,11 +212,13 @@ fn groups_are_named_by_expressions() {
         ("{group: g, queue: \"${{ github.ref && 'max' }}\"}", Ok(("g", false, true))),
         (
             "{group: g, queue: '${{ 2 }}'}",
-            Err("ci.yml:2:32: `queue` is `2`, want `single` or `max`"),
+            Err("ci.yml:2:32: `queue` must be `single` or `max`, found `2`"),
         ),
         (
             "{group: g, cancel-in-progress: '${{ github.ref }}'}",
-            Err("ci.yml:2:45: `cancel-in-progress` is `refs/heads/main`, want `true` or `false`"),
+            Err(
+                "ci.yml:2:45: `cancel-in-progress` must be `true` or `false`, found `refs/heads/main`",
+            ),
         ),
     ] {
         let text = format!(

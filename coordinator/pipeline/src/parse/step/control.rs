@@ -44,8 +44,12 @@ pub(super) fn read(
         "parallel" => {
             for item in reader.sequence(value, &what).unwrap_or_default() {
                 if let Some((other, _)) = key_of(item) {
-                    let message = format!("`{other}` cannot stand in `parallel`");
-                    reader.error_with(item.place, message, "only `run` and `uses` can");
+                    let message = format!("`{other}` is not allowed in `parallel`");
+                    reader.error_with(
+                        item.place,
+                        message,
+                        "`parallel` can only contain `run` and `uses` steps",
+                    );
                 } else if let Some(mut step) = super::step(reader, item, names, Home::Job) {
                     step.spec.background = true;
                     steps.push(step);
@@ -84,8 +88,12 @@ pub(super) fn read(
     if let Some(node) =
         continues.filter(|node| reader.bool_text(node, &what, Home::Job.texts()).is_some())
     {
-        let message = format!("`continue-on-error` of a `{key}` has no effect, as on GitHub");
-        reader.warning(node.place, message, "say it of the step in the background");
+        let message = format!("`continue-on-error` has no effect on a `{key}` step, as on GitHub");
+        reader.warning(
+            node.place,
+            message,
+            "set `continue-on-error` on the background step instead",
+        );
     }
     steps.push(ParsedStep { beside, ..ParsedStep::new(spec, node.place) });
 }
@@ -94,8 +102,8 @@ pub(super) fn read(
 fn check(reader: &mut Reader<'_>, node: &Node, id: &str, before: &[ParsedStep]) {
     let wanted = fold_case(id);
     if !before.iter().any(|step| step.spec.background && fold_case(&step.spec.id) == wanted) {
-        let message = format!("`{id}` is no step in the background before this one");
-        reader.warning(node.place, message, "nothing is waited for or ended");
+        let message = format!("no earlier background step has the id `{id}`");
+        reader.warning(node.place, message, "there is no step to wait for or cancel");
     }
 }
 

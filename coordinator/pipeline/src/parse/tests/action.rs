@@ -25,7 +25,7 @@ runs:
             (
                 4,
                 "`steps.found` is always empty: no step has the id `found`",
-                "give the step that is meant an `id`"
+                "set `id` on the step that you want to reference"
             ),
             (9, "the action has no input `verison`", "did you mean `version`?"),
         ]
@@ -136,45 +136,45 @@ fn mistakes_in_an_action_are_told() {
     for (text, wanted) in [
         (
             String::new(),
-            "action.yml:1:1: the file is empty (an action has at least `runs`, as in `runs: {using: node24, main: index.js}`)",
+            "action.yml:1:1: the file is empty (an action requires at least `runs`, as in `runs: {using: node24, main: index.js}`)",
         ),
         (
             "name: x".into(),
-            "action.yml:1:1: `runs` is missing (an action has at least `runs`, as in `runs: {using: node24, main: index.js}`)",
+            "action.yml:1:1: `runs` is missing (an action requires at least `runs`, as in `runs: {using: node24, main: index.js}`)",
         ),
-        ("[]".into(), "action.yml:1:1: an action is a sequence, want a mapping"),
+        ("[]".into(), "action.yml:1:1: an action must be a mapping, found a sequence"),
         (
             "runs: {using: node22, main: x}".into(),
-            "action.yml:1:15: `node22` runs no action (want `node24`, `node20`, `composite` or `docker`)",
+            "action.yml:1:15: unsupported value `node22` for `using` (expected `node24`, `node20`, `composite` or `docker`)",
         ),
         (
             "runs: {using: node24}".into(),
-            "action.yml:1:7: `main` is missing in `runs` (it names the script)",
+            "action.yml:1:7: `main` is missing in `runs` (set `main` to the script to run)",
         ),
         (
             "runs: {using: docker}".into(),
-            "action.yml:1:7: `image` is missing in `runs` (want `Dockerfile` or `docker://IMAGE`)",
+            "action.yml:1:7: `image` is missing in `runs` (expected `Dockerfile` or `docker://IMAGE`)",
         ),
         ("runs: {using: composite}".into(), "action.yml:1:7: `steps` is missing in `runs`"),
         (
             "inputs: {a: {default: '${{ inputs.b }}'}}\nruns: {using: node20, main: x}".into(),
-            "action.yml:1:28: bad expression: Unrecognized named-value: 'inputs' (here an expression may use `github`, `strategy`, `matrix`, `job` and `runner`)",
+            "action.yml:1:28: invalid expression: Unrecognized named-value: 'inputs' (contexts available here: `github`, `strategy`, `matrix`, `job` and `runner`)",
         ),
         (
             "inputs: {a: {}, A: {}}\nruns: {using: node20, main: x}".into(),
-            "action.yml:1:17: `A` is already defined in this mapping (a key may stand once, in whatever case)",
+            "action.yml:1:17: `A` is already defined in this mapping (keys must be unique, ignoring case)",
         ),
         (
             step("{run: x}"),
-            "action.yml:1:34: `shell` is missing in this step (in an action each `run` names its own, as in `shell: bash`)",
+            "action.yml:1:34: `shell` is missing in this step (every `run` step of a composite action requires a shell, such as `shell: bash`)",
         ),
         (
             step("{run: x, shell: sh, timeout-minutes: 1}"),
-            "action.yml:1:54: unknown key `timeout-minutes` in a step (a step knows `name`, `id`, `if`, `env`, `continue-on-error`, `run`, `shell`, `working-directory`, `uses` and `with`)",
+            "action.yml:1:54: unknown key `timeout-minutes` in a step (valid keys: `name`, `id`, `if`, `env`, `continue-on-error`, `run`, `shell`, `working-directory`, `uses` and `with`)",
         ),
         (
             step("{run: '${{ secrets.a }}', shell: sh}"),
-            "action.yml:1:45: bad expression: Unrecognized named-value: 'secrets' (here an expression may use `github`, `inputs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
+            "action.yml:1:45: invalid expression: Unrecognized named-value: 'secrets' (contexts available here: `github`, `inputs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
         ),
     ] {
         let errors = parse_action("action.yml", text.as_bytes()).unwrap_err();

@@ -16,42 +16,45 @@ fn a_call_and_what_it_calls_have_to_fit() {
     let good = "with: {name: x}, secrets: inherit";
     for (call, wanted) in [
         (good.to_owned(), ""),
-        (format!("{good}s"), "ci.yml:3:48: `secrets` is a string, want `inherit` or a mapping"),
+        (
+            format!("{good}s"),
+            "ci.yml:3:48: `secrets` must be `inherit` or a mapping, found a string",
+        ),
         ("with: {Name: x, flag: true, count: '3'}, secrets: {key: x}".into(), ""),
         ("with: {name: x, flag: '${{ github.ref }}'}, secrets: inherit".into(), ""),
         (
             "with: {name: x, flag: maybe}, secrets: inherit".into(),
-            "ci.yml:3:44: `flag` is `maybe`, want `true` or `false`",
+            "ci.yml:3:44: input `flag` must be `true` or `false`, found `maybe`",
         ),
         (
             "with: {name: x, count: many}, secrets: inherit".into(),
-            "ci.yml:3:45: `count` is `many`, want a number",
+            "ci.yml:3:45: input `count` must be a number, found `many`",
         ),
         (
             "with: {name: x, flog: true}, secrets: inherit".into(),
-            "ci.yml:3:44: `./c.yml` takes no input `flog` (did you mean `flag`?)",
+            "ci.yml:3:44: input `flog` is not defined in `./c.yml` (did you mean `flag`?)",
         ),
         (
             "secrets: inherit".into(),
-            "ci.yml:3:13: `./c.yml` wants the input `name` (give it under `with`)",
+            "ci.yml:3:13: `./c.yml` requires input `name` (pass the input in `with`)",
         ),
         (
             "with: {name: x}".into(),
-            "ci.yml:3:13: `./c.yml` wants the secret `key` (give it under `secrets`, or say `secrets: inherit`)",
+            "ci.yml:3:13: `./c.yml` requires secret `key` (pass the secret in `secrets`, or set `secrets: inherit`)",
         ),
         (
             "with: {name: x}, secrets: {key: x, kay: y}".into(),
-            "ci.yml:3:62: `./c.yml` takes no secret `kay` (did you mean `key`?)",
+            "ci.yml:3:62: secret `kay` is not defined in `./c.yml` (did you mean `key`?)",
         ),
         (
             format!("{good}, permissions: {{}}"),
-            "ci.yml:3:13: `./c.yml`: the workflow wants `contents: read`, and the job `a` has `contents: none` (give the job `permissions: {contents: read}`)",
+            "ci.yml:3:13: `./c.yml`: the called workflow requests `contents: read`, but the calling job `a` only has `contents: none` (set `permissions: {contents: read}` on the calling job)",
         ),
         (format!("{good}, concurrency: deploy"), ""),
         (format!("{good}, concurrency: {{group: g, cancel-in-progress: true}}"), ""),
         (
             format!("{good}, runs-on: x"),
-            "ci.yml:3:57: unknown key `runs-on` in a job with `uses` (a job with `uses` knows `name`, `uses`, `with`, `secrets`, `needs`, `if`, `permissions`, `concurrency`, `strategy`, `cache-mode` and `x-steading`)",
+            "ci.yml:3:57: unknown key `runs-on` in a job with `uses` (valid keys: `name`, `uses`, `with`, `secrets`, `needs`, `if`, `permissions`, `concurrency`, `strategy`, `cache-mode` and `x-steading`)",
         ),
     ] {
         let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {call}}}\n");
@@ -87,37 +90,37 @@ fn what_is_called_has_to_be_there_and_good() {
         (
             "./c.yml",
             vec![],
-            "ci.yml:3:13: the workflow `./c.yml` is not there (it is looked for in the source, and has to come along with the pipeline)",
+            "ci.yml:3:13: called workflow `./c.yml` not found (the file must exist in the repository and be submitted together with the calling workflow)",
         ),
         (
             "o/r/w/c.yml@v1",
             vec![],
-            "ci.yml:3:13: the workflow `o/r/w/c.yml@v1` is not there (it is of another repository, and has to come along with the pipeline)",
+            "ci.yml:3:13: called workflow `o/r/w/c.yml@v1` not found (a workflow from another repository must be submitted together with the calling workflow)",
         ),
         (
             "./c",
             vec![],
-            "ci.yml:3:13: `./c` names no workflow (want `./.github/workflows/FILE.yml`, or `{org}/{repo}/PATH/FILE.yml@ref`)",
+            "ci.yml:3:13: invalid workflow reference `./c` (expected `./.github/workflows/FILE.yml` or `{org}/{repo}/PATH/FILE.yml@ref`)",
         ),
         (
             "./../c.yml",
             vec![],
-            "ci.yml:3:13: `./../c.yml` names no workflow (want `./.github/workflows/FILE.yml`, or `{org}/{repo}/PATH/FILE.yml@ref`)",
+            "ci.yml:3:13: invalid workflow reference `./../c.yml` (expected `./.github/workflows/FILE.yml` or `{org}/{repo}/PATH/FILE.yml@ref`)",
         ),
         (
             "./c.yml",
             vec![("c.yml", plain.replace("workflow_call", "push"))],
-            "ci.yml:3:13: `./c.yml` cannot be called (give it `on: workflow_call`)",
+            "ci.yml:3:13: `./c.yml` is not a reusable workflow (add `on: workflow_call` to the called workflow)",
         ),
         (
             "./c.yml",
             vec![("c.yml", plain.replace("steps", "step"))],
-            "c.yml:2:24: unknown key `step` in a job (did you mean `steps`?)\nci.yml:3:13: `./c.yml` cannot run",
+            "c.yml:2:24: unknown key `step` in a job (did you mean `steps`?)\nci.yml:3:13: called workflow `./c.yml` has errors",
         ),
         (
             "./c.yml",
             vec![("c.yml", of("./d.yml")), ("d.yml", of("./c.yml"))],
-            "d.yml:3:13: `./c.yml` calls itself (a workflow cannot be its own part)\nc.yml:3:13: `./d.yml` cannot run\nci.yml:3:13: `./c.yml` cannot run",
+            "d.yml:3:13: `./c.yml` calls itself (reusable workflows cannot be recursive)\nc.yml:3:13: called workflow `./d.yml` has errors\nci.yml:3:13: called workflow `./c.yml` has errors",
         ),
     ] {
         let called: Vec<(&str, &str)> =
@@ -142,9 +145,9 @@ fn calls_are_bounded() {
     for levels in [10, 11, 40] {
         let errors = chain(levels).unwrap_err();
         let first = &errors[0].message;
-        assert_eq!(first, "workflows call each other over more than 10 levels", "{levels}");
+        assert_eq!(first, "reusable workflows are nested more than 10 levels deep", "{levels}");
     }
-    assert!(chain(51).unwrap_err()[0].message.starts_with("51 workflows are called"));
+    assert!(chain(51).unwrap_err()[0].message.starts_with("too many called workflows: 51,"));
 
     // A hundred calls of a hundred calls of a job that is called a hundred times.
     let many = |on: &str, file: &str| {
@@ -157,7 +160,7 @@ fn calls_are_bounded() {
     ];
     let errors = parse_with("ci.yml", many("push", "1.yml").as_bytes(), None, &called.into());
     let first = errors.unwrap_err()[0].message.clone();
-    assert_eq!(first, "with all that is called there are more than 10000 jobs");
+    assert_eq!(first, "the workflow and its called workflows have more than 10000 jobs");
 }
 
 #[test]
@@ -200,29 +203,29 @@ fn rights_environments_and_snapshots_are_checked() {
         ("cache-mode: read", ""),
         (
             "cache-mode: write_only",
-            "ci.yml:5:17: `cache-mode` is `write_only` (want `read`, `write`, `write-only` and `none`)",
+            "ci.yml:5:17: invalid value `write_only` for `cache-mode` (valid values: `read`, `write`, `write-only` and `none`)",
         ),
         ("permissions: read-all", ""),
         (
             "permissions: {id-token: read}",
-            "ci.yml:5:29: `id-token` is `read` (want `write` and `none`)",
+            "ci.yml:5:29: invalid value `read` for permission `id-token` (valid values: `write` and `none`)",
         ),
         ("environment: ''", ""),
         ("environment: {name: a, url: 'http://${{ steps.a.outputs.b }}', deployment: false}", ""),
         (
             "environment: {url: x}",
-            "ci.yml:5:18: `name` is missing in `environment` (as in `environment: {name: production}`)",
+            "ci.yml:5:18: `name` is missing in `environment` (for example, `environment: {name: production}`)",
         ),
         (
             "environment: {name: a, url: '${{ secrets.a }}'}",
-            "ci.yml:5:38: bad expression: Unrecognized named-value: 'secrets' (here an expression may use `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
+            "ci.yml:5:38: invalid expression: Unrecognized named-value: 'secrets' (contexts available here: `github`, `inputs`, `vars`, `needs`, `strategy`, `matrix`, `steps`, `job`, `runner` and `env`)",
         ),
         ("cancel-timeout-minutes: 3", ""),
         ("snapshot: image", ""),
         ("snapshot: {image-name: image, version: 2.*}", ""),
         (
             "snapshot: {image-name: image, version: 2.1}",
-            "ci.yml:5:44: the version `2.1` of a snapshot (want a major version, as in `2.*`)",
+            "ci.yml:5:44: invalid snapshot version `2.1` (expected a major version, as in `2.*`)",
         ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    {rest}\n{STEPS}");

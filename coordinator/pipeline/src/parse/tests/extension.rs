@@ -40,27 +40,27 @@ fn mistakes_in_a_cache_are_told() {
         ),
         (
             "{run: x, x-steading: {cache: {outputs: [a]}}}",
-            "ci.yml:5:42: `cache` has `outputs`, but no `inputs` (`inputs: []` for a step that reads nothing, `inputs: ['**']` for one that reads all)",
+            "ci.yml:5:42: `cache` has `outputs` but no `inputs` (set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the whole workspace)",
         ),
         (
             "{run: x, x-steading: {cache: {inputs: [../a]}}}",
-            "ci.yml:5:51: the pattern `../a` in `inputs` leaves the workspace (want a path relative to the workspace)",
+            "ci.yml:5:51: pattern `../a` in `inputs` points outside the workspace (use a path relative to the workspace)",
         ),
         (
             "{run: x, x-steading: {cache: {tools: [gcc]}}}",
-            "ci.yml:5:50: the tool `gcc` is no absolute path",
+            "ci.yml:5:50: tool `gcc` must be an absolute path, `nvm`, `pyenv` or `rustup`",
         ),
         (
             "{run: x, x-steading: {cache: {network: {max-age: 7}}}}",
-            "ci.yml:5:62: `max-age` is a time: `30m`, `24h` or `7d`",
+            "ci.yml:5:62: `max-age` must be a duration, such as `30m`, `24h` or `7d`",
         ),
         (
             "{uses: actions/checkout@v4, x-steading: {cache: true}}",
-            "ci.yml:5:13: `cache` belongs to a step with `run`, this one `uses` an action",
+            "ci.yml:5:13: `cache` can only be set on a `run` step, not on a `uses` step",
         ),
         (
             "{run: 'echo ${{ secrets.TOKEN }}', x-steading: {cache: true}}",
-            "ci.yml:5:13: this cached step sees `TOKEN` (name the secrets in `cache.secrets`, or keep them out of its `env`)",
+            "ci.yml:5:13: this cached step can read undeclared secrets: `TOKEN` (list the secrets in `cache.secrets`, or remove them from the step's environment)",
         ),
     ] {
         check(&format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps: [{step}]\n"), wanted);
@@ -107,8 +107,8 @@ other.yml: {jobs: {zzz: {}}}
     assert_eq!(job.steps.iter().map(cached).collect::<Vec<_>>(), [true, true, false, false]);
     assert_eq!(job.priority, Some(3));
     for (section, wanted) in [
-        ("jobs: {b: {}}", "2:16: the overlay's job `b` is not in the pipeline"),
-        ("jobs: {a: {cache: true}}", "2:20: `cache` belongs to a step"),
+        ("jobs: {b: {}}", "2:16: job `b` not found in the workflow"),
+        ("jobs: {a: {cache: true}}", "2:20: `cache` can only be set on a step"),
         (
             "jobs: {a: {steps: {x: {cache: true}}}}",
             "2:28: no step of job `a` has the id or name `x` (give the step an `id` or a `name`)",
@@ -119,15 +119,15 @@ other.yml: {jobs: {zzz: {}}}
         ),
         (
             "jobs: {a: {steps: {one: {network: true}}}}",
-            "2:34: unknown key `network` in `x-steading` (it stands below `cache`, as in `cache: {network: …}`)",
+            "2:34: unknown key `network` in `x-steading` (move the key under `cache`, as in `cache: {network: …}`)",
         ),
         (
             "jobs: {a: {steps: {same: {cache: true}}}}",
-            "2:28: several steps of job `a` are named `same` (give one an `id`; they are on lines 8, 9)",
+            "2:28: several steps of job `a` are named `same` (select the step by a unique `id`; the steps are on lines 8, 9)",
         ),
         (
             "jobs: {a: {steps: {one: {run: x}}}}",
-            "2:34: unknown key `run` in `x-steading` (`x-steading` knows `cache`)",
+            "2:34: unknown key `run` in `x-steading` (valid keys: `cache`)",
         ),
     ] {
         let errors = apply(&format!("ci.yml:\n        {section}\n")).unwrap_err();
@@ -142,31 +142,31 @@ fn dubious_things_are_warned_of() {
     for (job, wanted) in [
         (
             "    steps: [{run: 'echo ${{ github.event.issue.title }}'}]\n",
-            "ci.yml:5:29: warning: `github.event.issue.title` is written by strangers, and becomes part of this script (put it into `env` and use the variable: `env: {TEXT: '${{ github.event.issue.title }}'}`)",
+            "ci.yml:5:29: warning: `github.event.issue.title` is untrusted input, and using it directly in a script allows script injection (pass the value through an environment variable: `env: {TEXT: '${{ github.event.issue.title }}'}`)",
         ),
         (
             "    steps: [{run: \"echo ${{ join(github.event.commits.*.message) }}\"}]\n",
-            "ci.yml:5:34: warning: `github.event.commits.*.message` is written by strangers, and becomes part of this script (put the expression into `env` and use the variable)",
+            "ci.yml:5:34: warning: `github.event.commits.*.message` is untrusted input, and using it directly in a script allows script injection (pass the value through an environment variable in `env`)",
         ),
         (
             "    steps: [{uses: actions/github-script@v8, with: {script: 'f(`${{ github.head_ref }}`)'}}]\n",
-            "ci.yml:5:69: warning: `github.head_ref` is written by strangers, and becomes part of this script (put it into `env` and use the variable: `env: {TEXT: '${{ github.head_ref }}'}`)",
+            "ci.yml:5:69: warning: `github.head_ref` is untrusted input, and using it directly in a script allows script injection (pass the value through an environment variable: `env: {TEXT: '${{ github.head_ref }}'}`)",
         ),
         (
             "    steps: [{run: x, if: '${{ github.ref }} == 1'}]\n",
-            "ci.yml:5:26: warning: `if` mixes text with `${{ }}`: that is a string, and so always true (put the whole condition inside one `${{ }}`, or use none)",
+            "ci.yml:5:26: warning: `if` is always true: text outside `${{ }}` turns the condition into a string (put the whole condition inside one `${{ }}`, or remove the `${{ }}`)",
         ),
         (
             "    steps: [{run: x, if: needs.b.result}]\n",
-            "ci.yml:5:26: warning: `needs.b` is always empty: the job does not need `b` (add it to `needs`, which has nothing)",
+            "ci.yml:5:26: warning: `needs.b` is always empty: `b` is not in the job's `needs` (add `b` to `needs`; current entries: none)",
         ),
         (
             "    steps: [{run: x, if: steps.b.outcome}]\n",
-            "ci.yml:5:26: warning: `steps.b` is always empty: no step has the id `b` (give the step that is meant an `id`)",
+            "ci.yml:5:26: warning: `steps.b` is always empty: no step has the id `b` (set `id` on the step that you want to reference)",
         ),
         (
             "    steps: [{run: x}]\n  b: {runs-on: [gpu, ubuntu-lastest], steps: [{run: x}]}\n",
-            "ci.yml:6:22: warning: `ubuntu-lastest` is no label of GitHub's (did you mean `ubuntu-latest`?)",
+            "ci.yml:6:22: warning: `ubuntu-lastest` is not a standard GitHub runner label (did you mean `ubuntu-latest`?)",
         ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n{job}");
@@ -208,22 +208,28 @@ fn concurrency_and_scheduling_are_read_or_refused_with_their_place() {
     let text =
         |job: &str| format!("on: push\njobs:\n  a:\n    runs-on: x\n    {job}\n    steps: []\n");
     for (job, wanted) in [
-        ("concurrency: ''", "5:18: `concurrency` is empty"),
+        ("concurrency: ''", "5:18: `concurrency` must not be empty"),
         (
             "concurrency: {}",
-            "5:18: `group` is missing in `concurrency` (`group: NAME` says who waits for whom)",
+            "5:18: `group` is missing in `concurrency` (set `group: NAME`; runs or jobs in the same group run one at a time)",
         ),
         (
             "concurrency: {group: g, queue: two}",
-            "5:36: `queue` is a string, want `single` or `max`",
+            "5:36: `queue` must be `single` or `max`, found a string",
         ),
         (
             "concurrency: {group: g, queue: max, cancel-in-progress: true}",
-            "5:36: `queue: max` contradicts `cancel-in-progress: true` (where everybody goes on in turn, nobody is cancelled)",
+            "5:36: `queue: max` cannot be combined with `cancel-in-progress: true` (`queue: max` makes runs or jobs wait in order instead of cancelling them)",
         ),
-        ("x-steading: {spot: yes}", "5:24: `spot` is a string, want `prefer`, `only` or `never`"),
-        ("x-steading: {deadline: soon}", "5:28: `deadline` is a time: `30m`, `24h` or `7d`"),
-        ("x-steading: {retry: 11}", "5:25: `retry` is a whole number from 0 to 10"),
+        (
+            "x-steading: {spot: yes}",
+            "5:24: `spot` must be `prefer`, `only` or `never`, found a string",
+        ),
+        (
+            "x-steading: {deadline: soon}",
+            "5:28: `deadline` must be a duration, such as `30m`, `24h` or `7d`",
+        ),
+        ("x-steading: {retry: 11}", "5:25: `retry` must be an integer from 0 to 10"),
     ] {
         let errors = parse("ci.yml", text(job).as_bytes(), None).unwrap_err();
         assert_eq!(errors[0].to_string(), format!("ci.yml:{wanted}"), "{job}");

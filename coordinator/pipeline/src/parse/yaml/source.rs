@@ -50,7 +50,7 @@ mod tests {
     fn a_value_in_brackets_that_begins_like_a_block_wants_quotes() {
         assert_eq!(
             read("v: [>=1]").unwrap_err().hint,
-            Some("a value that begins with it wants quotes")
+            Some("quote a value that starts with this character")
         );
     }
 

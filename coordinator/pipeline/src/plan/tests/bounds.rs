@@ -90,7 +90,7 @@ fn jobs_that_are_told_more_than_fits_into_memory_are_refused() {
     ] {
         let text = format!("on: push\njobs:\n  a: {{runs-on: x, strategy: {{{job}}}\n");
         let refused = planned(&text, &given).unwrap_err();
-        assert_eq!(refused, "ci.yml: what the jobs of the run are told has over 16 MiB", "{job}");
+        assert_eq!(refused, "ci.yml: the run's job definitions exceed 16 MiB in total", "{job}");
     }
 }
 
@@ -109,7 +109,7 @@ jobs: {one: {runs-on: x, steps: []}}";
         let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {strategy}, {more}}}\n");
         let mut story = Story::calling(&text, &[("c.yml", called)]);
         let refused = planned_of(&mut story, &given).unwrap_err();
-        assert_eq!(refused, "ci.yml: what the jobs of the run are told has over 16 MiB", "{more}");
+        assert_eq!(refused, "ci.yml: the run's job definitions exceed 16 MiB in total", "{more}");
     }
 }
 

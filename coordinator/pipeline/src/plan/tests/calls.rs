@@ -353,7 +353,7 @@ jobs:
     let plan = local.plan();
     assert_eq!(
         describe(&plan),
-        "run known, run none, leave out other (it deploys to `prod`: `--environment prod` runs it), leave out after (it depends on `other`, which was left out, or a part of it); complete"
+        "run known, run none, leave out other (it deploys to `prod`; pass `--environment prod` to run it), leave out after (it depends on `other`, which was fully or partly excluded); complete"
     );
     let environments: Vec<_> = specs(&plan).map(|spec| spec.environment.clone()).collect();
     assert_eq!(environments[0].as_ref().unwrap().name, "test");

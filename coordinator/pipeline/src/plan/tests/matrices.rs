@@ -134,14 +134,11 @@ jobs:
          a success matrix={\"os\":[\"l\",\"m\"]}    -> run on l, run on m; complete",
     );
     for (matrix, why) in [
-        (r#"{"os":[]}"#, "the matrix vector `os` has no values"),
-        (r#"{"os":1}"#, "the matrix vector `os` is of the kind Number, want an array"),
-        ("[]", "the matrix is of the kind Array, want an object"),
-        ("{}", "the matrix has neither a vector nor an `include`"),
-        (
-            r#"{"os":[1],"exclude":[{"a":1}]}"#,
-            "`exclude` names `a`, which is no vector of the matrix",
-        ),
+        (r#"{"os":[]}"#, "matrix variable `os` has no values"),
+        (r#"{"os":1}"#, "matrix variable `os` must be an array, found a number"),
+        ("[]", "the matrix must be an object, found an array"),
+        ("{}", "the matrix requires at least one variable or an `include`"),
+        (r#"{"os":[1],"exclude":[{"a":1}]}"#, "`exclude` refers to unknown matrix variable `a`"),
     ] {
         check(
             "on: push
@@ -187,8 +184,8 @@ jobs:
 #[test]
 fn a_computed_strategy_that_is_none_does_not_run_as_one_job() {
     for (strategy, want) in [
-        (r#"'{"matrix":{"n":[1,2]}}'"#, "wants a mapping"),
-        (r#"fromJSON('{"include":[{"n":1}]}')"#, "takes no keys but `matrix`"),
+        (r#"'{"matrix":{"n":[1,2]}}'"#, "must be a mapping"),
+        (r#"fromJSON('{"include":[{"n":1}]}')"#, "has an unknown key; valid keys: `matrix`"),
     ] {
         let plan = first_plan(&format!(
             "on: push\njobs:\n  t:\n    runs-on: x\n    strategy: ${{{{ vars.A || {strategy} }}}}\n    steps: []"
