@@ -49,7 +49,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let args = args.with_environment(variable);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
         Failure::usage(
-            "no coordinator is named\n  hint: say --coordinator, or set STEADING_COORDINATOR",
+            "no coordinator specified\n  hint: pass --coordinator or set STEADING_COORDINATOR",
         )
     })?;
     let endpoints = Endpoint::read_all(coordinator)?;
@@ -57,13 +57,17 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     match &args.join {
         Some(token) if is_secure => check_token(token)?,
         Some(_) => {
-            tell_line!("warning: the token is not used: a farm is joined at https://HOST:PORT")
+            tell_line!(
+                "warning: ignoring the join token, because tokens are only used with https:// \
+                 coordinators"
+            )
         }
         None => (),
     }
     for folder in args.sources.iter().filter_map(|it| it.missing_folder()) {
         tell_line!(
-            "warning: `{folder}` of --actions is not there: jobs that use its actions go on to other agents, or fail"
+            "warning: --actions directory `{folder}` does not exist; jobs that use its actions \
+             will move to another agent or fail"
         );
     }
     let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
@@ -83,7 +87,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let name = match args.name {
         Some(name) => name,
         None => nix::unistd::gethostname()
-            .context("read the host's name")?
+            .context("cannot read the hostname")?
             .to_string_lossy()
             .into_owned(),
     };
@@ -95,21 +99,24 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         JobUser::PerSlot if root => Some(Uids::take(Path::new(uids::LOCKS), None, slots)?),
         JobUser::PerSlot => {
             return Err(Failure::usage(
-                "`--user per-slot` needs root, which alone can run a job as another user\n  \
-                 hint: start the agent as root, or say --user self",
+                "`--user per-slot` requires root to run jobs as other users\n  \
+                 hint: start the agent as root, or pass --user self",
             ));
         }
     };
     if uids.is_some() && std::fs::read(HARD_LINKS).is_ok_and(|it| it.trim_ascii() == b"0") {
         eprintln!(
-            "warning: this machine does not protect hard links, which keeping jobs from its files relies on\n  hint: sysctl -w fs.protected_hardlinks=1"
+            "warning: hard link protection is disabled on this machine, so jobs are not fully \
+             isolated from its files\n  \
+             hint: run `sysctl -w fs.protected_hardlinks=1`"
         );
     }
     let images = images(&args.labels)?;
     if !images.is_empty() && args.containers == Containers::Off {
         return Err(Failure::usage(
-            "a label stands for an image, and this agent runs no containers\n  \
-             hint: say --containers shared, or trusted if jobs may do with this machine what they like",
+            "--labels maps a label to an image, but containers are disabled on this agent\n  \
+             hint: pass --containers shared, or --containers trusted if jobs may have full control \
+             of this machine",
         ));
     }
     let takes = takes(args.foreign, uids.is_some() && args.containers != Containers::Trusted)?;
@@ -126,7 +133,8 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {
         return Err(Failure::usage(
-            "`--cache-listen` wants a certificate\n  hint: join the farm at https://HOST:PORT",
+            "`--cache-listen` requires an agent certificate\n  \
+             hint: join the farm through an https://HOST:PORT address to get one",
         ));
     }
     let dial = dial(identity.clone(), true);
@@ -251,11 +259,11 @@ async fn containers(
         Containers::Shared => (),
     }
     let refused = |why: &str, hint: &str| {
-        Err(Failure::usage(format!("`--containers shared` cannot be: {why}\n  hint: {hint}")))
+        Err(Failure::usage(format!("cannot use `--containers shared`: {why}\n  hint: {hint}")))
     };
     if !has_users {
-        let why = "jobs have no user of their own, who is root in containers";
-        return refused(why, "start the agent as root, and not with --user self");
+        let why = "each job needs its own user, which acts as root inside containers";
+        return refused(why, "start the agent as root, without --user self");
     }
     if let Err((why, remedy)) = own_engines().await {
         return refused(&why, &remedy);
@@ -263,8 +271,14 @@ async fn containers(
     let path = data_dir.to_string_lossy();
     if path.len() > SHARED_DIR_BYTES_MAX || path.contains([',', '"', ':', '\\']) {
         return refused(
-            &format!("no engine takes folders below `{path}`"),
-            "choose a short --data-dir of plain letters",
+            &format!(
+                "the path `{path}` is too long for the container engine, or contains unsupported \
+                 characters"
+            ),
+            &format!(
+                "use a --data-dir of at most {SHARED_DIR_BYTES_MAX} bytes, without commas, colons, \
+                 double quotes or backslashes"
+            ),
         );
     }
     Ok(ContainersSetting::OfJob)
@@ -272,17 +286,20 @@ async fn containers(
 
 /// `keeps_apart`: a job reaches neither the agent's key nor another job.
 fn takes(foreign: Option<Foreign>, keeps_apart: bool) -> Result<Takes, Failure> {
-    const CURE: &str =
-        "hint: start the agent as root, without --user self and --containers trusted";
+    const CURE: &str = "hint: start the agent as root, with neither --user self nor --containers \
+         trusted";
     match foreign {
         None => Ok(Takes::Ordinary),
         Some(Foreign::Also) if keeps_apart => Ok(Takes::Both),
         Some(Foreign::Also) => Err(Failure::usage(format!(
-            "`--foreign also`: a stranger's job could read the secrets of the next one here\n  {CURE}"
+            "cannot use `--foreign also`: an untrusted job could read the secrets of later jobs on \
+             this agent\n  {CURE}"
         ))),
         Some(Foreign::Only) => {
             if !keeps_apart {
-                tell_line!("warning: a stranger's job can take this agent's key\n  {CURE}");
+                tell_line!(
+                    "warning: an untrusted job can steal this agent's private key\n  {CURE}"
+                );
             }
             Ok(Takes::Foreign)
         }

@@ -8,10 +8,11 @@ use crate::{events, promotion};
 
 #[derive(Args, Debug)]
 pub struct Approve {
-    /// request-7, or run-7 for all of its requests; or an event's number, as `stead events` has it
+    /// Deployment request (request-7), run (run-7, for all of its requests), or event number from
+    /// `stead events`
     #[arg(value_name = "REQUEST|RUN|EVENT")]
     pub what: String,
-    /// Only if it is of this commit, or one that begins so
+    /// Only proceed if the request or event is for this commit (a SHA or SHA prefix)
     #[arg(long, value_name = "SHA")]
     pub commit: Option<String>,
     #[command(flatten)]
@@ -31,7 +32,9 @@ pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<E
     };
     if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
         return Err(Failure::usage(format!(
-            "`{what}` is an event, and that is said of requests: `request-{what}`"
+            "`{what}` is an event number, but the given options only apply to deployment \
+             requests\n  \
+             hint: for a deployment request, pass `request-{what}`"
         )));
     }
     events::approve(event, commit, of).await

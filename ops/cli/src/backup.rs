@@ -38,14 +38,15 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
     for path in [Some(&args.file), keys.as_ref()].into_iter().flatten() {
         if path.exists() {
             return Err(Failure::usage(format!(
-                "`{}` is there already\n  hint: a backup replaces nothing; name another file",
+                "`{}` already exists\n  \
+                 hint: a backup never overwrites a file; choose another name",
                 path.display()
             )));
         }
     }
     if let Some(folder) = args.file.parent().filter(|it| *it != Path::new("") && !it.is_dir()) {
         return Err(Failure::usage(format!(
-            "there is no folder `{}`\n  hint: make it first",
+            "directory `{}` does not exist\n  hint: create the directory first",
             folder.display()
         )));
     }
@@ -60,14 +61,17 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
             "shared_store": manifest.shared_origin,
         }));
     }
-    out::prose(format!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
+    out::prose(format!("backed up cluster {cluster} to `{file}`"))?;
     if let Some(keys) = keys {
-        out::prose(format!("key for secrets in `{}`: keep it apart", keys.display()))?;
+        out::prose(format!(
+            "wrote the secrets key to `{}`; store it separately from the backup",
+            keys.display()
+        ))?;
     }
     if !manifest.shared_origin {
         out::prose(
-            "blobs and the audit trail are in the coordinator's own store, and not in the backup: keep a copy of its \
-             folders `cas` and `objects` as well",
+            "the backup does not include blobs or the audit trail; also copy the `cas` and \
+             `objects` directories from the coordinator's data directory",
         )?;
     }
     Ok(())
@@ -108,17 +112,18 @@ async fn receive_into(
     let mut file = create(&tmp).map_err(Failure::of_named)?;
     let mut key = Vec::new();
     for part in parts {
-        file.write_all(&part.data).with_context(|| format!("write `{}`", tmp.display()))?;
+        file.write_all(&part.data).with_context(|| format!("cannot write `{}`", tmp.display()))?;
         key.extend_from_slice(&part.seal_key);
     }
-    file.sync_all().with_context(|| format!("sync `{}`", tmp.display()))?;
+    file.sync_all().with_context(|| format!("cannot sync `{}`", tmp.display()))?;
     let checked = tmp.clone();
     let read = tokio::task::spawn_blocking(move || backup::read(&checked)).await;
-    let (manifest, _) = read.map_err(anyhow::Error::from)?.context("read the backup back")?;
+    let (manifest, _) =
+        read.map_err(anyhow::Error::from)?.context("cannot verify the written backup")?;
     if let Some(keys) = keys {
         let mut file = create(keys)?;
         let written = file.write_all(&key).and_then(|()| file.sync_all());
-        written.with_context(|| format!("write `{}`", keys.display()))?;
+        written.with_context(|| format!("cannot write `{}`", keys.display()))?;
     }
     let parent = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -126,7 +131,7 @@ async fn receive_into(
     };
     std::fs::rename(&tmp, path)
         .and_then(|()| File::open(parent)?.sync_all())
-        .with_context(|| format!("write `{}`", path.display()))?;
+        .with_context(|| format!("cannot write `{}`", path.display()))?;
     Ok(manifest)
 }
 
@@ -141,7 +146,8 @@ pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     tokio::select! {
         ended = Box::pin(fetch_and_restore(args)) => ended.map(|()| Ended::Success),
         () = signals.next() => {
-            out::tell("the restoration was cut short, and --data-dir may hold the key: restore again, into an empty directory\n");
+            out::tell("the restore was interrupted, and --data-dir may contain the secrets key; \
+                 restore again into an empty directory\n");
             Ok(Ended::Interrupted)
         }
     }
@@ -172,8 +178,9 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
                 out::say(
                     json,
                     format_args!(
-                        "{later} was passed over: by this machine's clock it is of the future. If that \
-                     clock is wrong, restore again and name it"
+                        "skipped the newer backup {later} because its timestamp is in the future; \
+                         if this machine's clock is wrong, restore again and pass that backup's \
+                         name"
                     ),
                 )?;
             }
@@ -187,7 +194,9 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
         match (error.downcast_ref::<backup::BackupError>(), fetched_name) {
             // Its file is gone in a moment.
             (Some(why @ backup::BackupError::Damaged(_)), Some(name)) => Failure::usage(format!(
-                "{name}: {why}\n  hint: name an older one as CLUSTER/TIME; the store has them below `backups/`"
+                "{name}: {why}\n  \
+                 hint: pass an older backup as CLUSTER/TIME; the backups are under `backups/` in \
+                 the backup store"
             )),
             _ => Failure::of_named(error),
         }
@@ -195,7 +204,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     out::say(
         json,
         format_args!(
-            "restored cluster {} as of proposal {}, of {} UTC",
+            "restored cluster {} at log index {}, from a backup taken at {} UTC",
             manifest.cluster_id,
             manifest.index,
             crate::text::date(manifest.taken_ms)
@@ -205,28 +214,32 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     if group.held {
         out::say(
             json,
-            "before that, deny, quarantine and take away again what was since the backup",
+            "before you resume, repeat any denials, quarantines and grant removals made since the \
+             backup",
         )?;
     } else {
         out::say(
             json,
-            "its jobs begin as soon as an agent joins, in a drill too: they may deploy",
+            "jobs start as soon as an agent joins and may deploy, even if this restore is only a \
+             drill",
         )?;
     }
     if args.object_store.is_some() && !args.take_over {
         out::say(
             json,
-            "without --take-over the object store may be two farms', and is not collected then",
+            "without --take-over, the old farm may still be using the object store; garbage \
+             collection is disabled while two farms share it",
         )?;
     }
     if without_key {
         out::say(
             json,
             format_args!(
-                "without --keys or --private-key-file no secret can be opened: jobs that were submitted with \
-             some fail, and those of projects must be set again (`stead secret set`). If there is a FILE.keys \
-             of `stead backup --include-keys`, restore again with it, into an empty directory, and remove \
-             `clusters/{}` from an object store: else nothing is collected there",
+                "secrets cannot be decrypted without --keys or --private-key-file: jobs that were \
+                 submitted with secrets will fail, and project secrets must be set again with \
+                 `stead secret set`\nif you have the FILE.keys from `stead backup --include-keys`, \
+                 restore again with --keys into an empty directory; then delete `clusters/{}` from \
+                 the object store, if you use one, or garbage collection will stay disabled",
                 group.cluster_id
             ),
         )?;
@@ -241,7 +254,11 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
 /// [`Failure`] where the farm does not answer.
 pub(crate) async fn resume(reach: &Reach, json: bool) -> Result<(), Failure> {
     let resumed = reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await?;
-    let said = if resumed.was_held { "jobs begin from now on" } else { "the farm was not held" };
+    let said = if resumed.was_held {
+        "resumed the farm; jobs can start now"
+    } else {
+        "the farm was not paused"
+    };
     out::answer(json, json!({ "was_held": resumed.was_held }), said)
 }
 
@@ -256,9 +273,10 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let standpoint =
         blocking(move || recovery::standpoint(&at)).await.map_err(Failure::of_named)?;
     let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;
-    let runs = count(open_runs as u64, "open run");
-    let holds =
-        format!("replica {replica_id} of cluster {cluster_id}: term {term}, index {index}, {runs}");
+    let runs = count(open_runs as u64, "unfinished run");
+    let holds = format!(
+        "coordinator {replica_id} of cluster {cluster_id}: term {term}, index {index}, {runs}"
+    );
     if args.show {
         let object = json!({
             "cluster": cluster_id, "id": replica_id, "term": term, "index": index, "open_runs": open_runs,
@@ -268,9 +286,9 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     out::say(args.json, holds)?;
     if !args.i_accept_data_loss {
         return Err(Failure::usage(
-            "what only the lost coordinators had is lost for ever\n  hint: look at each survivor \
-             with --show, take the one with the largest term and then the largest index, and say \
-             --i-accept-data-loss",
+            "recovery permanently discards changes that only the lost coordinators had\n  \
+             hint: compare the surviving coordinators with --show, pick the one with the highest \
+             term and then the highest index, and pass --i-accept-data-loss",
         ));
     }
     let at = dir.clone();
@@ -283,13 +301,15 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
 fn tell_of(group: &Founded, from: (&str, u64), json: bool) -> Result<(), Failure> {
     let (cluster, runs) = (&group.cluster_id, count(group.open_runs as u64, "run"));
     let mut said = format!(
-        "cluster {cluster} has one coordinator now\n{runs} will go on; agents and further coordinators have to join again"
+        "cluster {cluster} now has a single coordinator\n{runs} will continue; agents and \
+         additional coordinators must join again"
     );
     let set_aside = group.set_aside.as_ref().map(|dir| dir.display().to_string());
-    said.extend(set_aside.iter().map(|dir| format!("\nwhat was there before is in `{dir}`")));
-    said.extend(
-        group.held.then_some("\nno job begins before `stead cluster resume`: it may deploy"),
-    );
+    said.extend(set_aside.iter().map(|dir| format!("\nthe previous data was moved to `{dir}`")));
+    said.extend(group.held.then_some(
+        "\nthe farm is paused, because restored jobs may deploy; run `stead cluster resume` to let \
+         jobs start",
+    ));
     let object = json!({
         "cluster": cluster, "from_cluster": from.0, "index": from.1, "open_runs": group.open_runs,
         "held": group.held, "set_aside": set_aside,
@@ -309,12 +329,12 @@ fn private_dir_in(data_dir: &Path) -> Result<tempfile::TempDir, Failure> {
     let private = std::fs::Permissions::from_mode(0o700);
     let made =
         tempfile::Builder::new().prefix("restore-").permissions(private).tempdir_in(data_dir);
-    Ok(made.with_context(|| format!("write into `{}`", data_dir.display()))?)
+    Ok(made.with_context(|| format!("cannot write to `{}`", data_dir.display()))?)
 }
 
 fn create(path: &Path) -> anyhow::Result<File> {
     let made = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(path);
-    made.with_context(|| format!("write `{}`", path.display()))
+    made.with_context(|| format!("cannot write `{}`", path.display()))
 }
 
 /// Where this process writes what becomes `FILE`.

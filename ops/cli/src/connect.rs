@@ -74,15 +74,19 @@ pub fn failure(what: &str, status: Status) -> Failure {
     let message = status.message();
     match status.code() {
         _ if tls::is_stranger(&status) => Failure::usage(format!(
-            "cannot {what}: the coordinator shows another farm's certificate\n  hint: if the farm was made anew \
-             (`stead restore`, `stead recover`), ask an admin for a token, and `stead login` again; else see runbooks/two-farms.md"
+            "cannot {what}: the coordinator presented the certificate of a different farm\n  \
+             hint: if the farm was re-created with `stead restore` or `stead recover`, ask an \
+             admin for a join token and run `stead login` again; otherwise see \
+             ops/runbooks/two-farms.md"
         )),
         _ if tls::is_untimely(&status) => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: {message}\n  hint: compare this machine's clock with the coordinator's"
         )),
         _ if is_forbidden(&status) => Failure::usage(format!(
-            "cannot {what}: {message}\n  hint: the socket is for the coordinator's user and group: be one \
-             of these, or `stead login` with a token, where it listens at https:// too"
+            "cannot {what}: {message}\n  \
+             hint: only the coordinator's user and group can use the socket; switch to that user \
+             or join that group, or run `stead login` with a join token if the coordinator also \
+             listens on https://"
         )),
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             Failure::usage(message)
@@ -94,11 +98,14 @@ pub fn failure(what: &str, status: Status) -> Failure {
             Failure::usage(format!("cannot {what}: {message}"))
         }
         Code::Unimplemented if message.is_empty() => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the coordinator is of an earlier version, or that of `stead run`, which is no farm"
+            "cannot {what}: the coordinator does not support this request; it runs an older \
+             version, or belongs to a local `stead run` instead of a farm"
         )),
         // It was tried there, too.
         Code::Unavailable if leader_of(&status).is_some() => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the leader, `{}`, does not answer, and no other is elected\n  hint: see runbooks/no-leader.md",
+            "cannot {what}: the leader `{}` is not responding, and no new leader has been \
+             elected\n  \
+             hint: see ops/runbooks/no-leader.md",
             clean(leader_of(&status).unwrap_or_default())
         )),
         // An answer: only what went wrong on the way has a cause.
@@ -106,16 +113,18 @@ pub fn failure(what: &str, status: Status) -> Failure {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
         Code::Unavailable | Code::Cancelled => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the coordinator does not answer: {message}\n  \
-             hint: is it running, and is that its address? The context says it, unless --coordinator or STEADING_COORDINATOR does"
+            "cannot {what}: the coordinator is not responding: {message}\n  \
+             hint: check that the coordinator is running and that its address is correct; the \
+             address comes from --coordinator, STEADING_COORDINATOR or the context file"
         )),
         // tonic's own words are "transport error".
         Code::Unknown | Code::Internal if is_broken(&status) => {
             let cause =
                 causes(&status).skip(1).last().map_or(message.to_owned(), |it| it.to_string());
             Failure::Farm(anyhow::anyhow!(
-                "cannot {what}: the connection to the coordinator broke: {cause}\n  \
-                 hint: is it running, and does all that stands between let gRPC through?"
+                "cannot {what}: lost the connection to the coordinator: {cause}\n  \
+                 hint: check that the coordinator is running, and that any proxy or firewall in \
+                 between allows gRPC"
             ))
         }
         Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
@@ -138,7 +147,11 @@ pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
     if !was_sent || !is_transient(&status) {
         return failure(what, status);
     }
-    anyhow::anyhow!("{}\n  hint: it may have been done: see `{look}`", failure(what, status)).into()
+    anyhow::anyhow!(
+        "{}\n  hint: the change may have been applied anyway; check with `{look}`",
+        failure(what, status)
+    )
+    .into()
 }
 
 /// Whether [`Backoff::wait_after`] has told of what goes on now.
@@ -184,10 +197,7 @@ impl Backoff {
             && SAID_MS.fetch_max(ms, Ordering::Relaxed) < ms
         {
             let most = duration(ms);
-            tell_line!(
-                "still trying: {} (gives up once {most} have passed)",
-                clean(status.message())
-            );
+            tell_line!("still trying: {} (giving up after {most})", clean(status.message()));
         }
         goes_on
     }
@@ -218,7 +228,7 @@ mod tests {
     fn a_connection_that_broke_is_told_with_its_cause() {
         let broke = Status::from_error(std::io::Error::other("reset by peer").into());
         let said = failure("ask", broke).to_string();
-        let want = "cannot ask: the connection to the coordinator broke: reset by peer\n";
+        let want = "cannot ask: lost the connection to the coordinator: reset by peer\n";
         assert!(said.starts_with(want), "{said}");
     }
 
@@ -234,7 +244,7 @@ mod tests {
         let said =
             failure("ask", steading_proto::leader::not_leader(Some("https://a:7"))).to_string();
         assert!(
-            said.starts_with("cannot ask: the leader, `https://a:7`, does not answer"),
+            said.starts_with("cannot ask: the leader `https://a:7` is not responding"),
             "{said}"
         );
     }
@@ -256,7 +266,7 @@ mod tests {
     fn a_change_is_in_doubt_unless_it_was_refused() {
         for (code, want) in [(Code::Unavailable, true), (Code::NotFound, false)] {
             let said = in_doubt("change", Status::new(code, ""), "look");
-            assert_eq!(said.to_string().contains("may have been done"), want, "{said}");
+            assert_eq!(said.to_string().contains("may have been applied"), want, "{said}");
         }
     }
 }

@@ -77,7 +77,7 @@ impl Context {
             }
             Ok(context)
         };
-        let read = read().with_context(|| format!("cannot read the context `{}`", path.display()));
+        let read = read().with_context(|| format!("cannot read context file `{}`", path.display()));
         read.map_err(Failure::Usage)
     }
 }
@@ -102,8 +102,9 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
     }
     of_login()?.ok_or_else(|| {
         Failure::usage(format!(
-            "no farm is named\n  hint: `stead login`, say --coordinator or --context, or set \
-             {COORDINATOR} or {CONTEXT}, as `stead dev` prints it"
+            "no farm specified\n  \
+             hint: run `stead login`, pass --coordinator or --context, or set {COORDINATOR} or \
+             {CONTEXT} (`stead dev` prints the value for a trial farm)"
         ))
     })
 }
@@ -177,8 +178,8 @@ fn named(said: Said) -> Result<Named, Failure> {
     let identity = match identity {
         Some(dir) if secure => {
             let loaded = Identity::load(&dir);
-            let loaded =
-                loaded.with_context(|| format!("cannot use the identity `{}`", dir.display()));
+            let loaded = loaded
+                .with_context(|| format!("cannot load the certificate in `{}`", dir.display()));
             Some(loaded.map_err(Failure::Usage)?)
         }
         None if secure => {
@@ -187,9 +188,10 @@ fn named(said: Said) -> Result<Named, Failure> {
                 return Ok(Named { coordinators, name, arguments: said.arguments });
             }
             return Err(Failure::usage(format!(
-                "you have no certificate for `{name}`\n  hint: `stead login` there, or name a context with an `identity` by \
-                 --context or {CONTEXT}; in another CI system, set {PIN}. If your farm has new addresses, change \
-                 `coordinators` in your context"
+                "no client certificate for `{name}`\n  \
+                 hint: run `stead login` for this farm, or select a context file that has an \
+                 `identity` with --context or {CONTEXT}; in another CI system, set {PIN}; if the \
+                 farm's addresses have changed, update `coordinators` in your context file"
             )));
         }
         _ => None,

@@ -53,7 +53,8 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     if let Some(page) = page.as_ref().filter(|_| config.http_url.is_none()) {
         if page.listener.local_addr().is_ok_and(|at| at.ip().is_unspecified()) {
             return Err(Failure::usage(
-                "nobody finds the page at that address\n  hint: say where, with --http-url",
+                "cannot derive the web UI's URL from a wildcard --http address\n  \
+                 hint: pass the public URL with --http-url",
             ));
         }
         config.http_url = Some(page.url.clone());
@@ -101,13 +102,13 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
         serving.spawn(async move {
             Box::pin(coordinator.serve_http(listener, certificate, stop)).await
         });
-        eprintln!("page on {url}");
+        eprintln!("web UI on {url}");
     }
     for (endpoint, listener) in listeners {
         let (coordinator, stop) = (coordinator.clone(), stop.clone().cancelled_owned());
         if let Listener::Tls(_) = listener {
             let identity = coordinator.secure().await?;
-            tracing::info!(id = %identity.current().certified.id, "certificate in force");
+            tracing::info!(id = %identity.current().certified.id, "loaded the certificate");
         }
         serving.spawn(async move {
             match listener {
@@ -123,7 +124,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     if let Some(socket) = socket {
         // For people, once: whoever reads the answer by program looks at stdout.
         eprintln!(
-            "to operate it from elsewhere, get an admin's certificate:\n  \
+            "to administer the farm from another machine, create a join token for an admin:\n  \
              stead token create --role admin --name NAME --coordinator unix:{}",
             socket.display()
         );
@@ -132,7 +133,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     let early = tokio::select! {
         () = signals.next() => Ok(()),
         Some(ended) = serving.join_next() => match ended {
-            Ok(Ok(())) => Err(anyhow::anyhow!("a listener ended by itself")),
+            Ok(Ok(())) => Err(anyhow::anyhow!("a listener stopped unexpectedly")),
             Ok(Err(error)) => Err(error),
             Err(error) => Err(error.into()),
         },
@@ -145,7 +146,9 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     let _ = tokio::time::timeout(REMOVE_MAX, removed).await;
     let stopped = match Arc::try_unwrap(coordinator) {
         Ok(coordinator) => coordinator.stop().await,
-        Err(_) => Err(anyhow::anyhow!("a listener still holds the coordinator")),
+        Err(_) => Err(anyhow::anyhow!(
+            "cannot stop the coordinator, because a listener is still using it"
+        )),
     };
     // Where the replica has stopped, a listener knows only that, and not why.
     stopped.and(early)?;
@@ -167,7 +170,7 @@ impl Observed for Arc<Started> {
     async fn is_ready(&self) -> Result<(), String> {
         match self.0.get().and_then(Weak::upgrade) {
             Some(coordinator) => coordinator.is_ready().await,
-            None => Err("it is starting, or stopping".to_owned()),
+            None => Err("the coordinator is starting or stopping".to_owned()),
         }
     }
 }
@@ -188,7 +191,7 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
         (None, Some(dir)) => Config::new(dir),
         (None, None) => {
             return Err(Failure::usage(
-                "where the data is has to be said\n  hint: say --data-dir DIR, or --config FILE",
+                "no data directory specified\n  hint: pass --data-dir DIR or --config FILE",
             ));
         }
     };
@@ -229,8 +232,9 @@ fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
         Some(token) if !config.join.is_empty() => check_token(token)?,
         None if config.join.iter().any(|it| it.starts_with("https://")) && !has_joined => {
             return Err(Failure::usage(
-                "to join over https takes a token\n  hint: say --token TOKEN, as `stead token create \
-                 --role coordinator` prints it on one of the others",
+                "joining over https requires a join token\n  \
+                 hint: run `stead token create --role coordinator` on an existing coordinator, and \
+                 pass the result as --token TOKEN",
             ));
         }
         _ => (),
@@ -242,8 +246,9 @@ fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
                 && authority.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified()) =>
         {
             Err(Failure::usage(format!(
-                "others cannot reach this one at `https://{authority}`\n  \
-                 hint: say where they can, with --advertise https://HOST:PORT"
+                "other coordinators cannot connect to the wildcard address \
+                 `https://{authority}`\n  \
+                 hint: pass a reachable address with --advertise https://HOST:PORT"
             )))
         }
         _ => Ok(()),
@@ -257,7 +262,7 @@ fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
 /// [`Failure::Usage`], without the text, which may be most of a secret.
 pub fn check_token(text: &str) -> Result<(), Failure> {
     let token = text.parse::<JoinToken>();
-    token.map(drop).map_err(|error| Failure::usage(format!("that is no join token: {error}")))
+    token.map(drop).map_err(|error| Failure::usage(format!("invalid join token: {error}")))
 }
 
 /// What lies in it are sources, logs and the state: for the group that may operate it at most.
@@ -268,7 +273,7 @@ pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
     }
     let made = std::fs::DirBuilder::new().recursive(true).mode(DATA_DIR_MODE).create(dir);
     let made = made.and_then(|()| std::fs::write(dir.join(".gitignore"), "*\n"));
-    Ok(made.with_context(|| format!("cannot make `{}`", dir.display()))?)
+    Ok(made.with_context(|| format!("cannot create `{}`", dir.display()))?)
 }
 
 /// Every agent and client is an open file or two, and a shell's limit is a thousand. Best

@@ -350,7 +350,7 @@ impl Route {
             match ended {
                 (endpoint, next, Ok(stream)) => return Ok((endpoint, next, stream)),
                 (endpoint, _, Err(error)) => {
-                    tracing::debug!(%endpoint, %error, "a coordinator cannot be reached");
+                    tracing::debug!(%endpoint, %error, "cannot reach a coordinator");
                     // A packet filter says the same, and may not the next time.
                     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
                     are_forbidden &= is_denied && matches!(endpoint, Endpoint::Unix(_));
@@ -388,16 +388,24 @@ impl Route {
             }
             // The farm answers the call itself in the same words.
             Ok(Err(why)) if why.is_expired() => (),
-            Ok(Err(why)) if tls::is_over(identity) => tell_line!(
-                "the certificate has expired, and is not renewed: {why}\n  hint: unless you were \
-                 denied, ask an admin for a token, and `stead login` again"
+            Ok(Err(why)) if tls::is_over(identity) => {
+                tell_line!(
+                    "your certificate has expired and cannot be renewed: {why}\n  \
+                     hint: unless your access was revoked, ask an admin for a join token and run \
+                     `stead login` again"
+                )
+            }
+            Ok(Err(why)) => tracing::warn!(%why, "cannot renew the certificate"),
+            Err(_) if tls::is_over(identity) => {
+                tell_line!(
+                    "your certificate has expired, and the request to renew it timed out\n  \
+                     hint: if the farm has a leader, it no longer trusts the CA that signed your \
+                     certificate; ask an admin for a join token and run `stead login` again"
+                )
+            }
+            Err(_) => tracing::warn!(
+                "certificate renewal timed out; it will be retried once the farm has a leader"
             ),
-            Ok(Err(why)) => tracing::warn!(%why, "the certificate was not renewed"),
-            Err(_) if tls::is_over(identity) => tell_line!(
-                "the certificate has expired, and no coordinator renews it\n  hint: if the farm has a \
-                 leader, it knows who signed this one no more: ask an admin for a token, and `stead login` again"
-            ),
-            Err(_) => tracing::warn!("the certificate is renewed once the farm has a leader"),
         }
     }
 
@@ -463,7 +471,7 @@ async fn attempt(
     let opened = opened.unwrap_or_else(|_| {
         // A server of TLS waits for the client to speak.
         let why = match endpoint {
-            Endpoint::Loopback(_) => "timed out; does it listen at https://?",
+            Endpoint::Loopback(_) => "timed out (the coordinator may require https://)",
             Endpoint::Unix(_) | Endpoint::Tls(_) => "timed out",
         };
         Err(io::Error::new(io::ErrorKind::TimedOut, why))

@@ -15,12 +15,12 @@ const HOUR_MS: f64 = 3_600_000.0;
 
 #[derive(Args, Debug)]
 pub struct Cost {
-    /// UTC [default: the current one]
+    /// Month to report, in UTC [default: the current month]
     #[arg(value_name = "YYYY-MM")]
     pub month: Option<String>,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
@@ -33,7 +33,7 @@ pub struct Cost {
 pub(crate) async fn run(args: Cost) -> Result<(), Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
-    let cost = reach.ask("ask what the month cost", &request, CostsClient::get_cost).await;
+    let cost = reach.ask("get the monthly cost", &request, CostsClient::get_cost).await;
     reach.stop().await?;
     let cost = cost?;
     match args.json {
@@ -56,7 +56,8 @@ fn as_text(cost: &v1::Cost) -> String {
     let sum = |rows: &[v1::CostRow]| rows.iter().filter_map(|row| row.cost).fold(0.0, |a, b| a + b);
     let unpriced = match cost.jobs.iter().chain(&cost.idle).any(|row| row.cost.is_none()) {
         true => {
-            "; without the rows with `?`\nhint: give their pools `slot_hour_prices` in the file of `stead coordinator --config`"
+            "; rows with `?` have no price and are not included\nhint: set `slot_hour_prices` for \
+             their pools in the file passed to `stead coordinator --config`"
         }
         false => "",
     };
@@ -66,11 +67,11 @@ fn as_text(cost: &v1::Cost) -> String {
     let mut text = format!("{}{month}: jobs {jobs:.2}{idle}{unpriced}\n", table(&rows));
     for v1::Cap { project, cap, spent, unpriced_pools } in &cost.caps {
         let more = match (spent >= cap, unpriced_pools.is_empty()) {
-            (true, _) => ", which is reached",
-            (false, false) => ", which does not count the rows with `?`",
+            (true, _) => " (cap reached)",
+            (false, false) => " (excluding rows with `?`)",
             (false, true) => "",
         };
-        text.push_str(&format!("{}: {spent:.2} of its cap of {cap}{more}\n", clean(project)));
+        text.push_str(&format!("{}: spent {spent:.2} of its cap of {cap}{more}\n", clean(project)));
     }
     text
 }
@@ -117,9 +118,9 @@ mod tests {
              b        own   1.50        ?\n\
              b        spot  1.50        1.00\n\
              (idle)   spot  1.50        3.00\n\
-             2026-11: jobs 1.25, idle 3.00; without the rows with `?`\n\
-             hint: give their pools `slot_hour_prices` in the file of `stead coordinator --config`\n\
-             b: 1.00 of its cap of 5, which does not count the rows with `?`\n"
+             2026-11: jobs 1.25, idle 3.00; rows with `?` have no price and are not included\n\
+             hint: set `slot_hour_prices` for their pools in the file passed to `stead coordinator --config`\n\
+             b: spent 1.00 of its cap of 5 (excluding rows with `?`)\n"
         );
     }
 }

@@ -31,7 +31,7 @@ pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<Strin
     };
     curl.args(["--write-out", "\n%{http_code}", "--url", url]).kill_on_drop(true);
     let piped = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = piped.spawn().context("cannot start `curl`: install it")?;
+    let mut child = piped.spawn().context("cannot run `curl`; check that it is installed")?;
     // Not among the arguments, which everybody on the machine sees.
     if let (Some(mut input), Some(bearer)) = (child.stdin.take(), bearer) {
         input.write_all(format!("Authorization: Bearer {bearer}\n").as_bytes()).await?;
@@ -42,7 +42,7 @@ pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<Strin
     let (body, code) = answer.rsplit_once('\n').unwrap_or_default();
     ensure!(
         code == "200",
-        "the answer is {code}: {}",
+        "the server returned HTTP {code}: {}",
         clean(steading_model::limits::head(body, 400))
     );
     Ok(body.to_owned())

@@ -89,21 +89,28 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
     coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
-    let (done, now) = if cordoned { ("cordoned", "no more work") } else { ("uncordoned", "work") };
+    let (done, now) =
+        if cordoned { ("cordoned", "no new jobs") } else { ("uncordoned", "jobs again") };
     let is_away = |it: &v1::AgentInfo| it.name == args.name && !it.connected;
     let when =
         match !cordoned && all(&coordinators).await.is_ok_and(|(all, _)| all.iter().any(is_away)) {
-            true => " when it is back: it is not connected",
+            true => " once it reconnects (it is currently offline)",
             false => "",
         };
-    out::done(args.json, &args.name, done, format!("`{}` gets {now}{when}", args.name))
+    out::done(
+        args.json,
+        &args.name,
+        done,
+        format!("{done} agent `{}`; it will receive {now}{when}", args.name),
+    )
 }
 
 async fn remove(args: args::AgentNamed) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
     coordinators.ask("remove the agent", &request, FleetClient::remove_agent).await?;
-    let said = format!("`{}` is removed: what it runs is stopped, and runs elsewhere", args.name);
+    let said =
+        format!("removed agent `{}`; its running jobs will be stopped and rescheduled", args.name);
     out::done(args.json, &args.name, "removed", said)
 }
 
@@ -112,7 +119,10 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
         (true, _) => Some(0),
         (false, "none") => None,
         (false, text) => Some(duration_ms(text).ok_or_else(|| {
-            Failure::usage(format!("`{text}` is no time: write 90s, 30m, 2h, or none"))
+            Failure::usage(format!(
+                "invalid --deadline `{text}`: expected a duration such as 90s, 30m or 2h, or \
+                 `none`"
+            ))
         })?),
     };
     let args::AgentNamed { name, farm, json } = args.agent;
@@ -124,14 +134,14 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
     };
     coordinators.ask("drain the agent", &request, FleetClient::drain_agent).await?;
     let said = format!(
-        "`{name}` gets no more work; once `stead agents` says `drained`, its jobs have ended"
+        "draining agent `{name}`; `stead agents` shows it as `drained` once it has no jobs left"
     );
     if !args.monitor {
         return out::done(json, &name, "draining", said);
     }
     out::say(json, said)?;
     monitor(&coordinators, &name, json).await?;
-    out::done(json, &name, "drained", format!("`{name}` is empty"))
+    out::done(json, &name, "drained", format!("agent `{name}` is drained"))
 }
 
 /// Says how many jobs are left, until there are none, or somebody ends the drain.
@@ -142,7 +152,7 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
         let request =
             v1::ListAgentsRequest { name: name.to_owned(), ..v1::ListAgentsRequest::default() };
         let page = coordinators.call(AWAY_MAX, &request, FleetClient::list_agents).await;
-        let page = page.map_err(|it| failure("look at the agent, whose drain goes on", it))?;
+        let page = page.map_err(|it| failure("monitor the drain (which continues)", it))?;
         let Some(agent) = page.agents.first() else {
             return Ok(());
         };
@@ -161,12 +171,16 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
                 }) =>
             {
                 return Err(Failure::Farm(anyhow::anyhow!(
-                    "`{name}` was lost, started anew or removed while it had jobs, which may have been cut off\n  hint: `stead runs` says how they are"
+                    "agent `{name}` was lost, restarted or removed while running jobs, which may \
+                     have been interrupted\n  \
+                     hint: check the affected runs with `stead runs`"
                 )));
             }
             State::Draining | State::Drained | State::Removed | State::Gone => return Ok(()),
             _ => {
-                return Err(Failure::Farm(anyhow::anyhow!("somebody ended the drain of `{name}`")));
+                return Err(Failure::Farm(anyhow::anyhow!(
+                    "the drain of agent `{name}` was cancelled"
+                )));
             }
         }
         tokio::time::sleep(LOOK_PERIOD).await;
@@ -222,7 +236,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let no_actions = Vec::from_iter((!has(ACTIONS_LABEL)).then_some("(no actions)"));
         let state = match agent.state() {
             State::Ready if !agent.connected => "offline",
-            State::Ready if !agent.declines.is_empty() => "unfit",
+            State::Ready if !agent.declines.is_empty() => "unhealthy",
             state => word(state),
         };
         rows.push(row([
@@ -241,7 +255,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
 
 /// What is wrong with an agent, if anything.
 pub(crate) fn trouble(agent: &v1::AgentInfo) -> Option<String> {
-    let all = [("takes no jobs", &agent.declines), ("loses its jobs", &agent.loses)];
+    let all = [("is not accepting jobs", &agent.declines), ("keeps losing jobs", &agent.loses)];
     let (what, why) = all.into_iter().find(|(_, why)| !why.is_empty())?;
     Some(format!("`{}` {what}: {}", clean(&agent.name), clean(why)))
 }
@@ -296,9 +310,9 @@ mod tests {
              a1     draining  yes        1/4   p     spot  gpu,linux,x64  2000-02-29 00:00:00\n"
         );
         let full = v1::AgentInfo { declines: "its disk is full".to_owned(), ..agent.clone() };
-        assert_eq!(trouble(&full).unwrap(), "`a1` takes no jobs: its disk is full");
+        assert_eq!(trouble(&full).unwrap(), "`a1` is not accepting jobs: its disk is full");
         assert!(
-            as_table(&[v1::AgentInfo { state: State::Ready.into(), ..full }]).contains("unfit")
+            as_table(&[v1::AgentInfo { state: State::Ready.into(), ..full }]).contains("unhealthy")
         );
         let dead = v1::AgentInfo { state: State::Ready.into(), connected: false, ..agent.clone() };
         assert!(as_table(&[dead]).contains("offline  no"));

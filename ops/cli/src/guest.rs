@@ -41,7 +41,9 @@ impl Guest {
     pub fn enter(endpoints: &[Endpoint]) -> Result<Option<Self>, Failure> {
         let Some(pin) = variable(PIN) else { return Ok(None) };
         let pin = pin.parse().map_err(|_| {
-            Failure::usage(format!("{PIN} is no pin\n  hint: `stead issuer list` prints it"))
+            Failure::usage(format!(
+                "{PIN} is not a valid pin\n  hint: `stead issuer list` prints the farm's pin"
+            ))
         })?;
         let endpoints = endpoints.iter().filter(|endpoint| matches!(endpoint, Endpoint::Tls(_)));
         let endpoints: Vec<String> = endpoints.map(ToString::to_string).collect();
@@ -56,7 +58,7 @@ impl Guest {
         if held.1 <= Instant::now() {
             match exchange(&self.endpoints, self.pin).await {
                 Ok(new) => *held = new,
-                Err(why) => tell_line!("warning: no new certificate: {why:#}"),
+                Err(why) => tell_line!("warning: cannot renew the certificate: {why:#}"),
             }
         }
         Arc::clone(&held.0)
@@ -67,12 +69,12 @@ async fn exchange(
     endpoints: &[String],
     pin: SpkiHash,
 ) -> Result<(Arc<Identity>, Instant), Failure> {
-    let token = token(pin).await.context("cannot get an identity token").map_err(Failure::Usage)?;
+    let token = token(pin).await.context("cannot get an OIDC token").map_err(Failure::Usage)?;
     let exchanged = tokio::time::timeout(FIRST_ANSWER_MAX, tls::exchange(endpoints, pin, token));
-    let silent = || EnrollError::Refused(tonic::Status::unavailable("no answer came in time"));
+    let silent = || EnrollError::Refused(tonic::Status::unavailable("timed out"));
     let identity =
         exchanged.await.unwrap_or_else(|_| Err(silent())).map_err(|error| match error {
-            EnrollError::Refused(status) => failure("enter the farm", status),
+            EnrollError::Refused(status) => failure("authenticate with the OIDC token", status),
             error => Failure::Farm(error.into()),
         })?;
     let left_ms = identity.current().certified.not_after.as_ms().saturating_sub(now_ms());
@@ -86,19 +88,22 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     }
     if let Some(file) = variable("STEADING_ID_TOKEN_FILE").map(PathBuf::from) {
         let read = std::fs::read_to_string(&file);
-        return Ok(read.with_context(|| format!("read `{}`", file.display()))?.trim().to_owned());
+        return Ok(read
+            .with_context(|| format!("cannot read `{}`", file.display()))?
+            .trim()
+            .to_owned());
     }
     let asks =
         variable("ACTIONS_ID_TOKEN_REQUEST_URL").zip(variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN"));
     let (url, bearer) = asks.context(
-        "give the job `permissions: {id-token: write}`, or set STEADING_ID_TOKEN or \
-         STEADING_ID_TOKEN_FILE",
+        "no token source found; give the job `permissions: {id-token: write}`, or set \
+         STEADING_ID_TOKEN or STEADING_ID_TOKEN_FILE",
     )?;
     let audience = variable("STEADING_AUDIENCE").unwrap_or_else(|| tls::audience_of(pin));
     let audience: String = audience.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let answer = curl::get(&format!("{url}&audience={audience}"), Some(&bearer)).await?;
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-    Ok(answer["value"].as_str().context("the CI system's answer has none")?.to_owned())
+    Ok(answer["value"].as_str().context("the CI system's response contains no token")?.to_owned())
 }
 
 /// What the environment says of it, unless that is empty.

@@ -25,18 +25,20 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     let token: JoinToken = args
         .token
         .parse()
-        .map_err(|error| Failure::usage(format!("`--token` is no join token: {error}")))?;
+        .map_err(|error| Failure::usage(format!("`--token` is not a valid join token: {error}")))?;
     let named = Endpoint::read_all(&args.coordinator)?;
     let mut endpoints: Vec<String> = named.iter().map(ToString::to_string).collect();
     if endpoints.iter().any(|endpoint| !endpoint.starts_with("https://")) {
         return Err(Failure::usage(
-            "a certificate is for https://HOST:PORT\n  hint: on this machine none is needed",
+            "login requires coordinator addresses of the form https://HOST:PORT\n  \
+             hint: local unix: and http:// addresses work without logging in",
         ));
     }
     let in_force = variable(CONTEXT).map(std::path::absolute).transpose()?;
     if let Some(there) = in_force.as_ref().filter(|it| args.context.is_none() && it.is_file()) {
         return Err(Failure::usage(format!(
-            "{CONTEXT} names a login that is there\n  hint: say --context {} to replace it, or name another file",
+            "{CONTEXT} points to an existing context file\n  \
+             hint: pass --context {} to replace that file, or choose another file",
             quoted_path(there)
         )));
     }
@@ -45,7 +47,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         Some(path) => std::path::absolute(path)?,
         None => context::default_path().ok_or_else(|| {
             Failure::usage(
-                "there is no home for the context\n  hint: say where with --context FILE",
+                "cannot choose a location for the context file, because HOME is not set\n  \
+                 hint: pass --context FILE",
             )
         })?,
     };
@@ -53,7 +56,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     if path.is_dir() {
         let file = path.display();
         return Err(Failure::usage(format!(
-            "`{file}` is a folder\n  hint: say --context {file}/context.json"
+            "`{file}` is a directory\n  hint: pass --context {file}/context.json"
         )));
     }
     let identity = identity_of(&path);
@@ -62,7 +65,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     if !path.exists() && twins.iter().any(|it| it.is_file()) && tls::IdentityFiles::exist(&identity)
     {
         return Err(Failure::usage(format!(
-            "`{}` has a login, perhaps of another context\n  hint: name another file with --context",
+            "`{}` already contains a certificate, which may belong to another context file\n  \
+             hint: choose another file with --context",
             identity.display()
         )));
     }
@@ -73,9 +77,11 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     {
         let own = name
             .is_empty()
-            .then(|| format!("if it is for `{0}`, say --name {0}; else ", admin.id()));
+            .then(|| format!("if the token is for `{0}`, pass --name {0}; otherwise ", admin.id()));
         return Err(Failure::usage(format!(
-            "this would replace your login as admin `{}`; the token was not used\n  hint: {}keep both with --context FILE, or replace it with --context {}",
+            "logging in would replace your login as admin `{}`; the token was not used\n  \
+             hint: {}keep both logins with --context FILE, or replace the admin login with \
+             --context {}",
             admin.id(),
             own.unwrap_or_default(),
             quoted_path(&path)
@@ -86,7 +92,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         EnrollError::Refused(status)
             if name.is_empty() && status.code() == tonic::Code::InvalidArgument =>
         {
-            Failure::usage("the token is for any name\n  hint: say which with --name")
+            Failure::usage("the token does not specify a name\n  hint: choose a name with --name")
         }
         EnrollError::Refused(status) => Failure::usage(status.message()),
         EnrollError::Files(error) => Failure::of_named(error.into()),
@@ -110,18 +116,26 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     } else if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
         out::line(&id)?;
     }
-    out::tell(format!("logged in as `{name}`, to {known}; kept in `{file}`\n"));
+    out::tell(format!(
+        "logged in as `{name}` to a farm with {known}; saved the context to `{file}`\n"
+    ));
     if let Some(before) = before {
         let before = before.id();
         out::tell(format!(
-            "note: this replaces the login of `{before}`, and keeps its key. If that has leaked, make another token for the name, and log in with it after removing `{}`\n",
+            "note: replaced the login of `{before}` but reused its private key; if that key has \
+             leaked, delete `{}` and log in with a new token for this name\n",
             identity.display()
         ));
     }
     if in_force.or_else(context::default_path).as_ref() != Some(&path) {
-        eprintln!("now say\n  export STEADING_CONTEXT={}", quoted_path(&path));
+        eprintln!(
+            "to use this context file, run:\n  export STEADING_CONTEXT={}",
+            quoted_path(&path)
+        );
     }
-    tell_line!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
+    tell_line!(
+        "next: check the farm with `stead status`, or run a workflow with `stead submit --wait`"
+    );
     Ok(())
 }
 

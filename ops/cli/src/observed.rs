@@ -65,14 +65,14 @@ impl Observer {
     /// It cannot.
     pub async fn listen(address: SocketAddr) -> Result<Self, Failure> {
         let listener = TcpListener::bind(address).await;
-        let listener = listener.with_context(|| format!("cannot show metrics on {address}"))?;
+        let listener = listener.with_context(|| format!("cannot serve metrics on {address}"))?;
         let sync = Matcher::Full("steading_log_sync_seconds".into());
         let others = Matcher::Suffix("_seconds".into());
         let known = PrometheusBuilder::new()
             .set_buckets_for_metric(sync, &SYNC_BUCKETS)
             .and_then(|it| it.set_buckets_for_metric(others, &JOB_BUCKETS))
             .and_then(PrometheusBuilder::install_recorder)
-            .context("cannot measure anything")?;
+            .context("cannot set up the metrics recorder")?;
         steading_coordinator::describe();
         steading_agent::describe();
         let bound = listener.local_addr()?;
@@ -103,7 +103,7 @@ impl Observer {
                         }));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "nobody can ask for metrics just now");
+                        tracing::warn!(%error, "cannot accept a metrics connection");
                         tokio::time::sleep(HEAD_MAX).await;
                     }
                 },
@@ -121,7 +121,7 @@ impl Observer {
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).keep_alive(false);
         if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
-            tracing::debug!(%error, "somebody who watches hung up");
+            tracing::debug!(%error, "metrics connection failed");
         }
     }
 
@@ -142,7 +142,9 @@ impl Observer {
                 observed.observe().await;
                 (StatusCode::OK, self.known.render())
             }
-            _ => (StatusCode::NOT_FOUND, "want /metrics, /healthz or /readyz\n".to_owned()),
+            _ => {
+                (StatusCode::NOT_FOUND, "not found; use /metrics, /healthz or /readyz\n".to_owned())
+            }
         };
         let mut response = Response::new(Full::new(text.into()));
         *response.status_mut() = status;

@@ -6,7 +6,7 @@ use crate::text::{clean, count, duration, table};
 
 /// A table, and below it why pools do not grow.
 pub fn as_table(pools: &v1::Pools) -> String {
-    let head = ["POOL", "KIND", "SIZE", "WANTED", "READY", "STARTING", "DRAINING", "JOBS WAITING"];
+    let head = ["POOL", "KIND", "SIZE", "DESIRED", "READY", "STARTING", "DRAINING", "JOBS WAITING"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for pool in &pools.pools {
         let kind = if pool.spot { "spot" } else { "on-demand" };
@@ -18,7 +18,7 @@ pub fn as_table(pools: &v1::Pools) -> String {
     }
     let full = pools.pools.iter().filter(|pool| pool.beyond_max > 0 && pool.max > 0).map(|pool| {
         let (name, more) = (clean(&pool.name), count(pool.beyond_max.into(), "pod"));
-        format!("pool `{name}` would have {more} more, but for its `steading.dev/max`")
+        format!("pool `{name}` needs {more} more than its `steading.dev/max` allows")
     });
     let notes: String = problems(pools).into_iter().chain(full).map(|note| note + "\n").collect();
     table(&rows) + &notes
@@ -29,7 +29,7 @@ pub fn problems(pools: &v1::Pools) -> Vec<String> {
     let mut found = Vec::new();
     if !pools.problem.is_empty() {
         found.push(format!(
-            "the pools are not kept: {}; see the runbook `pools`",
+            "cannot autoscale the pools: {}; see ops/runbooks/pools.md",
             clean(&pools.problem)
         ));
     }
@@ -40,9 +40,10 @@ pub fn problems(pools: &v1::Pools) -> Vec<String> {
         }
         if pool.overdue && pool.starting > 0 {
             let (pod, since) = (clean(&pool.pending_pod), duration(pool.pending_ms));
-            let mut line = format!("pool `{name}`: pod `{pod}` has had no agent for {since}");
+            let mut line =
+                format!("pool `{name}`: pod `{pod}` has not started an agent after {since}");
             if !pool.falls_back_to.is_empty() {
-                line += &format!(", so `{}` takes over", clean(&pool.falls_back_to));
+                line += &format!(" (falling back to pool `{}`)", clean(&pool.falls_back_to));
             }
             if !pool.pending_reason.is_empty() {
                 line += &format!(": {}", clean(&pool.pending_reason));
@@ -94,10 +95,10 @@ mod tests {
         let mut pools = v1::Pools { pools: vec![pool], problem: String::new() };
         assert_eq!(
             as_table(&pools),
-            "POOL  KIND  SIZE  WANTED  READY  STARTING  DRAINING  JOBS WAITING\n\
-             p     spot  0-3   3       1      2         0         16\n\
-             pool `p`: pod `p-1` has had no agent for 2m10s, so `stays` takes over: 0/3 nodes are available\n\
-             pool `p` would have 2 pods more, but for its `steading.dev/max`\n"
+            "POOL  KIND  SIZE  DESIRED  READY  STARTING  DRAINING  JOBS WAITING\n\
+             p     spot  0-3   3        1      2         0         16\n\
+             pool `p`: pod `p-1` has not started an agent after 2m10s (falling back to pool `stays`): 0/3 nodes are available\n\
+             pool `p` needs 2 pods more than its `steading.dev/max` allows\n"
         );
         pools.pools[0].overdue = false;
         assert_eq!(problems(&pools), [""; 0]);

@@ -89,7 +89,7 @@ fn refused(what: &str, status: Status) -> Failure {
 fn of_projects(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the farm has no projects yet: upgrade all coordinators first"
+            "cannot {what}: the farm does not support projects yet; upgrade all coordinators first"
         )),
         _ => failure(what, status),
     }

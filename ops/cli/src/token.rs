@@ -36,7 +36,7 @@ pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
                 farm.ask(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens).await?;
             let revoked = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::revoke_token);
             gone(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
-            let said = format!("token {} lets nobody in any more", args.id);
+            let said = format!("revoked token {}", args.id);
             out::done(args.json, &args.id, "revoked", said)
         }
     }
@@ -54,7 +54,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     };
     if args.pool.is_some() && role != v1::Role::Agent {
         return Err(Failure::usage(
-            "only agents are of a pool\n  hint: leave --pool out, or say --role agent",
+            "--pool only applies to agent tokens\n  hint: omit --pool, or pass --role agent",
         ));
     }
     let request = v1::CreateTokenRequest {
@@ -66,7 +66,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     };
     // A token whose answer was lost lets nobody in: nobody knows its secret.
     let farm = reach(&args.farm)?;
-    let made = farm.ask("make a token", &request, IdentitiesClient::create_token).await?;
+    let made = farm.ask("create a token", &request, IdentitiesClient::create_token).await?;
     if !args.json {
         out::line(&made.token)?;
     }
@@ -91,10 +91,16 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         // First, for they fill a screen.
         eprintln!("{}", door::lines_for(&made.token));
     }
-    eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
+    eprintln!(
+        "the token allows {} and expires in {}; to join, run:\n  {line}",
+        count(args.uses.into(), "use"),
+        args.ttl
+    );
     match args.role {
         TokenRole::Agent => {
-            eprintln!("for jobs that use actions, add: --actions '*=https://github.com'")
+            eprintln!(
+                "to run jobs that use third-party actions, add: --actions '*=https://github.com'"
+            )
         }
         TokenRole::Coordinator => tell_line!("{}", args::ALIKE),
         TokenRole::Client | TokenRole::Admin => (),
@@ -102,8 +108,10 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     if let Some(project) = &args.for_cache {
         let name = args.name.as_deref().unwrap_or("NAME");
         eprintln!(
-            "  stead door --project {project}\non a farm that is not open to all, say first\n  stead grant add \
-             {name} run --project {project}   # `read` finds, and keeps nothing\nand for as long as that door runs, tools find it by the lines above"
+            "  stead door --project {project}\nif the farm restricts access, first grant a \
+             permission:\n  stead grant add {name} run --project {project}   # or `read`, for \
+             read-only cache access\nwhile `stead door` is running, build tools can use the cache \
+             with the settings above"
         );
     }
     Ok(())
@@ -169,12 +177,12 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     let request =
         v1::DenyRequest { subject: subject.clone(), reason: args.reason, force: args.force };
     let denied = reach(&args.farm)?.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::deny).await;
-    denied.map_err(|status| refusal("deny the member", status))?;
-    out::done(args.json, &subject, "denied", format!("{subject} is denied"))?;
+    denied.map_err(|status| refusal("deny access", status))?;
+    out::done(args.json, &subject, "denied", format!("denied access for {subject}"))?;
     if subject.starts_with("serial:") {
         tell_line!(
-            "hint: that keeps this certificate out, and not the key that it is of: who has an older \
-             copy gets in with that. To keep the key out, deny the member by its name"
+            "hint: only this certificate is denied, and an older certificate for the same key \
+             still works; to block the key, deny the identity by name (ROLE/NAME)"
         );
     }
     Ok(())
@@ -182,7 +190,8 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
 
 async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
     let (farm, request) = (reach(farm)?, v1::ListDenialsRequest {});
-    let listed = farm.ask("list who is denied", &request, IdentitiesClient::list_denials).await?;
+    let listed =
+        farm.ask("list the denied identities", &request, IdentitiesClient::list_denials).await?;
     if json {
         return listed.denials.iter().try_for_each(|v1::Denial { subject, by, at_ms, reason }| {
             out::line(serde_json::json!({ "subject": subject, "by": by, "at_ms": at_ms, "reason": reason }))
@@ -191,7 +200,7 @@ async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
     let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
     let all = listed.denials.iter();
     rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));
-    out::table(&rows, &[], "nobody is denied")
+    out::table(&rows, &[], "no denied identities")
 }
 
 /// Takes a denial back.
@@ -201,19 +210,19 @@ async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
 /// [`Failure`].
 pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
-    let (farm, what) = (reach(&args.farm)?, "allow the member");
+    let (farm, what) = (reach(&args.farm)?, "restore access");
     let all = farm.ask(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;
     let short = format!("/{}", args.subject);
     let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
     let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
     gone(what, all.denials.iter().any(is_meant), allowed.await)?;
     let is_agent = args.subject.rsplit('/').nth(1) == Some("agent");
-    let next = if is_agent { "; start it again if it has ended" } else { "" };
+    let next = if is_agent { "; restart the agent if it has exited" } else { "" };
     out::done(
         args.json,
         &args.subject,
         "allowed",
-        format!("{} is allowed again{next}", args.subject),
+        format!("restored access for {}{next}", args.subject),
     )
 }
 

@@ -19,15 +19,18 @@ pub(crate) async fn commit(reach: &Reach, json: bool) -> Result<(), Failure> {
     let committed =
         reach.coordinators.call(FIRST_ANSWER_MAX, &request, ClusterClient::commit_upgrade).await;
     let level = committed.map_err(|status| refusal("commit the upgrade", status))?.feature_level;
-    let said =
-        format!("the farm is at feature level {level}: no version that knows less starts any more");
+    let said = format!(
+        "the farm is at feature level {level}; versions that do not support this level can no \
+         longer start"
+    );
     out::answer(json, serde_json::json!({ "feature_level": level }), said)
 }
 
 /// One line for people, without its end.
 pub fn describe(upgrade: &v1::PendingUpgrade) -> String {
     format!(
-        "the upgrade to feature level {} can be taken back until {} UTC, or `stead cluster commit-upgrade`",
+        "the upgrade to feature level {} can be rolled back until {} UTC, or until you run `stead \
+         cluster commit-upgrade`",
         upgrade.feature_level,
         date(upgrade.commit_ms)
     )

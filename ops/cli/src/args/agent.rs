@@ -10,58 +10,62 @@ use super::LogFormat;
 
 #[derive(Args, Debug)]
 pub struct Agent {
-    /// https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT; several are separated by
-    /// commas [env: STEADING_COORDINATOR]
+    /// Coordinator addresses, comma-separated: https://HOST:PORT, unix:/PATH or
+    /// http://127.0.0.1:PORT [env: STEADING_COORDINATOR]
     #[arg(long, value_name = "ENDPOINT,...")]
     pub coordinator: Option<String>,
-    /// As `stead token create` printed it; needed once [env: STEADING_TOKEN]
+    /// Join token from `stead token create`; only required on the first start [env: STEADING_TOKEN]
     #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
-    /// Where its store and workspaces are kept
+    /// Directory for the agent's local cache and job workspaces
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Unique on the farm [default: the host's name]
+    /// Agent name, unique within the farm [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// The group of like agents that it belongs to
+    /// Pool (a group of similar agents) that this agent belongs to
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub pool: String,
-    /// The folder of the certificate that it shows to coordinators on other machines
+    /// Directory of the agent's client certificate, used for https:// coordinators [default:
+    /// `identity` in the data directory]
     #[arg(long, value_name = "DIR")]
     pub identity: Option<PathBuf>,
-    /// Its machine may be taken away
+    /// Mark this machine as a spot machine, which can be preempted
     #[arg(long)]
     pub spot: bool,
-    /// Where its machine is
+    /// Zone of this machine, as reported to the farm
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
-    /// What its machine is
+    /// Machine type, as reported to the farm
     #[arg(long, value_name = "NAME")]
     pub machine_type: Option<String>,
-    /// Ask GCE's metadata server for zone, machine type and provisioning, and listen there
-    /// for the machine's end
+    /// Read the zone, machine type and spot status from the Google Compute Engine metadata server,
+    /// and watch it for preemption notices
     #[arg(long)]
     pub gce: bool,
-    /// Where that server is [env: GCE_METADATA_HOST]
+    /// Host of the metadata server that --gce uses [env: GCE_METADATA_HOST]
     #[arg(long, value_name = "HOST")]
     pub gce_metadata_host: Option<String>,
-    /// When this file appears, the machine is about to go away
+    /// Treat the creation of this file as a preemption notice
     #[arg(long, value_name = "FILE")]
     pub preemption_file: Option<PathBuf>,
-    /// How long the machine lasts after TERM or a notice, milliseconds
+    /// Time that the machine stays up after SIGTERM or a preemption notice, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = steading_agent::LEAVE_WINDOW_MS_DEFAULT)]
     pub leave_window_ms: u64,
-    /// Jobs that run at once [default: one per core]
+    /// Number of jobs to run concurrently [default: one per CPU core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
-    /// What its jobs have of processors together, in thousandths [default: all that it sees]
+    /// Total CPU available to jobs, in millicores [default: all visible cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpu_milli: Option<u32>,
-    /// And of memory, MiB [default: the machine's, or its container's where that can be seen]
+    /// Total memory available to jobs, in MiB [default: the container's limit if detectable,
+    /// otherwise the machine's memory]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub memory_mib: Option<u32>,
-    /// Jobs held besides, so that the next one is at hand when one ends: other agents
-    /// cannot have them meanwhile
+    /// Number of extra jobs to reserve while all slots are busy
+    ///
+    /// A reserved job starts as soon as a slot is free, but no other agent can run it in the
+    /// meantime.
     #[arg(
         long,
         value_name = "N",
@@ -69,7 +73,7 @@ pub struct Agent {
         value_parser = clap::value_parser!(u32).range(0..=256)
     )]
     pub leases_ahead: u32,
-    /// Processes and threads that one job may have at once
+    /// Maximum number of processes and threads per job
     #[arg(
         long,
         value_name = "N",
@@ -77,44 +81,54 @@ pub struct Agent {
         value_parser = clap::value_parser!(u32).range(16..)
     )]
     pub processes_per_job: u32,
-    /// Where /metrics, /healthz and /readyz are shown over plain HTTP: 127.0.0.1:9464, or
-    /// 0.0.0.0:9464 for other machines, too. Nothing there names a run or a project
+    /// Serve /metrics, /healthz and /readyz over plain HTTP on this address
+    ///
+    /// Use 127.0.0.1:9464 for local access, or 0.0.0.0:9464 to allow other machines. The responses
+    /// contain no run or project names.
     #[arg(long, value_name = "ADDRESS")]
     pub metrics: Option<SocketAddr>,
-    /// How what it logs is written to stderr
+    /// Format of the log on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
-    /// Which jobs may have containers
-    #[arg(long, value_name = "WHICH", default_value = "off")]
+    /// Container engine to provide to jobs
+    #[arg(long, value_name = "MODE", default_value = "off")]
     pub containers: Containers,
-    /// Take the jobs of strangers' runs, as of forks, and no others. Best with a token for the pool
-    /// `foreign` or `NAME-foreign`: then its key is good for nothing else
-    #[arg(long, value_name = "WHICH", num_args = 0..=1, default_missing_value = "only")]
+    /// Run the jobs of untrusted runs, such as pull requests from forks; MODE defaults to `only`
+    ///
+    /// It is safest to join with a token for the pool `foreign` or `NAME-foreign`. The agent's key
+    /// then cannot be used to receive any other jobs.
+    #[arg(long, value_name = "MODE", num_args = 0..=1, default_missing_value = "only")]
     pub foreign: Option<Foreign>,
-    /// What it may keep on its disk of files that jobs need again, GiB; each counts as 16 KiB or more
+    /// Maximum size of the agent's local cache, in GiB; each file counts as at least 16 KiB
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
-    /// Where it lets other agents read what it has of large trees, over mTLS: 0.0.0.0:7001. Without this it only
-    /// reads theirs
+    /// Serve large cached directory trees to other agents over mTLS on this address, such as
+    /// 0.0.0.0:7001
+    ///
+    /// Without this option, the agent downloads from its peers but does not serve them.
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub cache_listen: Option<SocketAddr>,
-    /// Where they reach that, https://HOST:PORT [default: the address that coordinators see it at]
+    /// Address at which other agents reach --cache-listen, as https://HOST:PORT [default: the
+    /// agent's address as seen by the coordinators]
     #[arg(long, value_name = "ENDPOINT", requires = "cache_listen", value_parser = endpoint)]
     pub cache_endpoint: Option<String>,
-    /// What `runs-on` may ask for, besides the usual labels of this host. With
-    /// `NAME=docker://IMAGE`, jobs that ask for this one run in the image
+    /// Labels that `runs-on` can select, in addition to this host's default labels
+    ///
+    /// With `NAME=docker://IMAGE`, jobs that select the label NAME run in that image.
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     pub labels: Vec<String>,
-    /// Whom jobs run as: `self`, the agent's own user, or `per-slot`, one of its own
-    /// for every slot (needs root) [default: per-slot where the agent is root]
+    /// User that jobs run as [default: `per-slot` if the agent runs as root, otherwise `self`]
     #[arg(long, value_name = "USER", value_enum)]
     pub user: Option<JobUser>,
-    /// Where the repositories of actions are, as `stead run` takes them; it takes none unless told
+    /// Where to fetch third-party actions from (repeatable); without this option, the agent fetches
+    /// none
+    ///
+    /// PATTERN is `*`, `OWNER/*` or `OWNER/REPO`. SOURCE is a Git URL or a directory, and can
+    /// contain `{owner}` and `{repo}`. The first matching pattern applies.
     // Not flattened: clap takes an agent that holds another group for one that is not there.
-    #[arg(long = "actions", value_name = "PATTERN=PLACE")]
+    #[arg(long = "actions", value_name = "PATTERN=SOURCE")]
     pub sources: Vec<ActionSource>,
-    /// The program that runs actions in JavaScript [default: the first on PATH from release
-    /// 20 on]
+    /// Node.js binary for JavaScript actions [default: the first Node.js 20 or later on PATH]
     #[arg(long, value_name = "FILE")]
     pub node: Option<PathBuf>,
 }
@@ -133,7 +147,7 @@ impl Agent {
 }
 
 fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    text.parse().map_err(|_| "want an IP address and a port, as 0.0.0.0:7001")
+    text.parse().map_err(|_| "expected an IP address and a port, such as 0.0.0.0:7001")
 }
 
 fn endpoint(text: &str) -> Result<String, steading_proto::tls::ChannelError> {
@@ -143,22 +157,22 @@ fn endpoint(text: &str) -> Result<String, steading_proto::tls::ChannelError> {
 /// Whose jobs an agent for strangers takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Foreign {
-    /// Theirs alone
+    /// Run untrusted jobs only
     Only,
-    /// Everybody else's too, with their secrets: only users of this machine keep them apart
+    /// Run all other jobs too; only separate Unix users protect their secrets from untrusted jobs
     Also,
 }
 
 // Where actions come from, and what runs them.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Actions {
-    /// Where the repositories of actions are; may be repeated, the first pattern that matches
-    /// decides. PATTERN is `*`, `OWNER/*` or `OWNER/REPO`, PLACE a git URL or a folder, with
-    /// `{owner}` and `{repo}` in it
-    #[arg(long = "actions", value_name = "PATTERN=PLACE")]
+    /// Where to fetch third-party actions from (repeatable)
+    ///
+    /// PATTERN is `*`, `OWNER/*` or `OWNER/REPO`. SOURCE is a Git URL or a directory, and can
+    /// contain `{owner}` and `{repo}`. The first matching pattern applies.
+    #[arg(long = "actions", value_name = "PATTERN=SOURCE")]
     pub sources: Vec<ActionSource>,
-    /// The program that runs actions in JavaScript [default: the first on PATH from release
-    /// 20 on]
+    /// Node.js binary for JavaScript actions [default: the first Node.js 20 or later on PATH]
     #[arg(long, value_name = "FILE")]
     pub node: Option<PathBuf>,
 }
@@ -176,21 +190,20 @@ impl Actions {
 /// Who may have containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Containers {
-    /// No job.
+    /// Jobs cannot use containers
     Off,
-    /// Every job, from an engine of its own: it can do with that what its steps can do without.
-    /// Wants root, and Podman.
+    /// Each job gets its own engine, which grants no extra privileges; requires root and Podman
     Shared,
-    /// Every job, from this machine's engine: so it can do with the machine what it likes.
+    /// Jobs use this machine's engine, which gives them full control of the machine
     Trusted,
 }
 
 /// Whom jobs run as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum JobUser {
-    /// The agent's own user.
+    /// The user that runs the agent
     #[value(name = "self")]
     SelfUser,
-    /// One user per slot, which owns nothing of the agent's.
+    /// A separate user for each slot, which owns none of the agent's files; requires root
     PerSlot,
 }

@@ -8,88 +8,112 @@ use clap::Args;
 use super::LogFormat;
 
 /// Said beside a line for a new coordinator.
-pub const ALIKE: &str = "add the others' --config, --issuer, --http…, --pools and --backup-store: those of the leader count";
+pub const ALIKE: &str = "note: also pass the same --config, --issuer, --pools, --backup-store and \
+     --http options as on the other coordinators, because only the current leader's settings take \
+     effect";
 
 #[derive(Args, Debug)]
 pub struct Coordinator {
-    /// Where the log, the store and the logs of jobs are kept
+    /// Directory for the replicated log, the local cache and job logs
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     pub data_dir: Option<PathBuf>,
-    /// A JSON file with `data_dir` and more settings, such as `store_bytes_max`
-    /// (ops/docs/options.md has all); other arguments win over what it says
+    /// JSON config file; command-line options override its settings
+    ///
+    /// The file can set `data_dir` and further settings such as `store_bytes_max`. See
+    /// ops/docs/options.md for the full list.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where blobs are durable, for several coordinators: a directory that all of them see,
-    /// or gs://NAME/PREFIX or s3://NAME/PREFIX
+    /// Object store that the coordinators share for durable blobs: a directory that all of them can
+    /// access, gs://NAME/PREFIX or s3://NAME/PREFIX
     #[arg(long, value_name = "DIR|URL")]
     pub object_store: Option<String>,
-    /// Where the leader writes a backup every hour: a directory that all coordinators see, or
-    /// gs://NAME/PREFIX or s3://NAME/PREFIX. Not the place of --object-store
+    /// Where the leader writes hourly backups: a directory that all coordinators can access,
+    /// gs://NAME/PREFIX or s3://NAME/PREFIX
+    ///
+    /// Must be a different location from --object-store.
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
-    /// An RSA public key (PEM, 2048 to 8192 bits), with which the key that opens submitted secrets is
-    /// sealed into each backup. It is no secret; its private half is kept elsewhere, for `stead restore`
+    /// RSA public key (PEM, 2048 to 8192 bits) that protects the secrets key in each backup
+    ///
+    /// The secrets key decrypts the farm's stored secrets. Each backup includes it, encrypted with
+    /// this public key. Store the private key elsewhere and pass it to `stead restore
+    /// --private-key-file`.
     #[arg(long, value_name = "FILE")]
     pub recovery_key_file: Option<PathBuf>,
-    /// Find the others through the object store, which makes all coordinators start with the same
-    /// arguments: the first one founds the farm, and one that lost its data joins again. Whoever can read
-    /// the object store can become a coordinator
+    /// Discover the other coordinators through the object store
+    ///
+    /// All coordinators can then start with the same arguments. The first one creates the farm, and
+    /// a coordinator that lost its data rejoins automatically. Anyone who can read the object store
+    /// can become a coordinator.
     #[arg(long, conflicts_with_all = ["join", "another_farm"])]
     pub discover: bool,
-    /// https://HOST:PORT, unix:PATH or 127.0.0.1:PORT; may be given several times. With
-    /// https an admin of this machine is served on DIR/admin.sock, unless a unix:PATH is given
+    /// Address to listen on (repeatable): https://HOST:PORT, unix:PATH or 127.0.0.1:PORT
+    ///
+    /// With an https:// address and no unix:PATH, the coordinator also listens on `admin.sock` in
+    /// the data directory, for admins on this machine.
     #[arg(long = "listen", value_name = "ADDRESS", required = true)]
     pub listen: Vec<String>,
-    /// Allow plain text on loopback, where every user of this machine can connect
+    /// Allow unencrypted connections on loopback, which any user of this machine can open
     #[arg(long)]
     pub insecure_loopback: bool,
-    /// Where the other coordinators reach this one [default: the first address]
+    /// Address at which the other coordinators reach this one [default: the first --listen address]
     #[arg(long, value_name = "ENDPOINT")]
     pub advertise: Option<String>,
-    /// Where /metrics, /healthz and /readyz are shown over plain HTTP: 127.0.0.1:9464, or
-    /// 0.0.0.0:9464 for other machines, too. Nothing there names a run or a project
+    /// Serve /metrics, /healthz and /readyz over plain HTTP on this address
+    ///
+    /// Use 127.0.0.1:9464 for local access, or 0.0.0.0:9464 to allow other machines. The responses
+    /// contain no run or project names.
     #[arg(long, value_name = "ADDRESS")]
     pub metrics: Option<SocketAddr>,
-    /// Where the page is served, and hooks of forges are taken: 127.0.0.1:8080 in plain text, as behind a proxy,
-    /// or any address with --http-cert
+    /// Serve the web UI and receive webhooks from GitHub, Gitea or Forgejo on this address
+    ///
+    /// Without --http-cert, the address must be on loopback, such as 127.0.0.1:8080 behind a
+    /// reverse proxy.
     #[arg(long, value_name = "ADDRESS")]
     pub http: Option<SocketAddr>,
-    /// Where browsers and forges reach that, https://HOST; the same for all coordinators [default: the address]
+    /// Public URL of the web server, such as https://HOST; must be the same on all coordinators
+    /// [default: the --http address]
     #[arg(long, value_name = "URL")]
     pub http_url: Option<String>,
-    /// A certificate that they believe, and those above it (PEM); it is read again every minute
+    /// TLS certificate chain (PEM) for the web server; reloaded every minute
     #[arg(long, value_name = "FILE", requires = "http")]
     pub http_cert: Option<PathBuf>,
-    /// Its key [default: in the same file]
+    /// Private key for --http-cert [default: read from the certificate file]
     #[arg(long, value_name = "FILE", requires = "http_cert")]
     pub http_key: Option<PathBuf>,
-    /// How what it logs is written to stderr
+    /// Format of the log on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
-    /// Make and end agents as jobs want them: pods of the PodTemplates in this namespace of Kubernetes
+    /// Autoscale agents as Kubernetes pods, using the PodTemplates in this namespace
     #[arg(long, value_name = "NAMESPACE")]
     pub pools: Option<String>,
-    /// Its API server, https://HOST:PORT [default: that of this pod's cluster]
+    /// Kubernetes API server, as https://HOST:PORT [default: the cluster that this pod runs in]
     #[arg(long, value_name = "URL", requires = "pools")]
     pub kubernetes: Option<String>,
-    /// A folder with `token` and `ca.crt` for it [default: those of this pod's service account]
+    /// Directory with `token` and `ca.crt` for the Kubernetes API server [default: this pod's
+    /// service account]
     #[arg(long, value_name = "DIR", requires = "pools")]
     pub kubernetes_account: Option<PathBuf>,
-    /// Give jobs with `id-token: write` identity tokens of this issuer: https://HOST[/PATH], where
-    /// clouds find what `stead keys publish` writes. The same for all coordinators
+    /// Issue OIDC tokens with this issuer URL, https://HOST[/PATH], to jobs that have `id-token:
+    /// write`
+    ///
+    /// Serve the files from `stead keys publish` at this URL, so that cloud providers can verify
+    /// the tokens. The URL must be the same on all coordinators.
     #[arg(long, value_name = "URL")]
     pub issuer: Option<String>,
-    /// Use what a new version brings as soon as all coordinators have it. Without this an upgrade can be
-    /// taken back for a day, or until `stead cluster commit-upgrade`
+    /// Commit an upgrade as soon as all coordinators run the new version
+    ///
+    /// By default, you can roll an upgrade back for one day, or until you run `stead cluster
+    /// commit-upgrade`.
     #[arg(long)]
     pub commit_upgrades: bool,
-    /// Found a farm though the object store has things of another one
+    /// Create a new farm even if the object store contains data from another farm
     #[arg(long)]
     pub another_farm: bool,
-    /// Coordinators whose group an empty directory joins, separated by commas
+    /// Join the cluster of these coordinators (comma-separated) if the data directory is empty
     #[arg(long, value_name = "ENDPOINT,...", value_delimiter = ',')]
     pub join: Vec<String>,
-    /// With --join over https: as `stead token create --role coordinator` printed it
+    /// Join token from `stead token create --role coordinator`; required to --join over https
     #[arg(long, value_name = "TOKEN", env = "STEADING_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
 }

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::{Agent, Farm};
+use crate::verbs::examples;
 
 // `stead agent`: serving, or one of the verbs.
 #[derive(Args, Debug)]
@@ -15,28 +16,39 @@ pub struct AgentOf {
 
 #[derive(Debug, Subcommand)]
 pub enum AgentVerb {
-    /// Make an agent empty: it gets no more work, and what it runs ends, or moves
+    /// Stop assigning jobs to an agent, and move its unfinished jobs after a deadline
+    #[command(after_help = examples![
+        "# Give running jobs 30 minutes, and wait until the agent is empty",
+        "stead agent drain build-1 --deadline 30m --monitor",
+        "# Move running jobs to other agents now",
+        "stead agent drain build-1 --force",
+    ])]
     Drain(Drain),
-    /// Give an agent no more work; what it runs goes on
+    /// Stop assigning jobs to an agent, and let its running jobs finish
+    #[command(after_help = examples!["stead agent cordon build-1"])]
     Cordon(AgentNamed),
-    /// Give a cordoned or drained agent work again
+    /// Resume assigning jobs to a cordoned or drained agent
+    #[command(after_help = examples!["stead agent uncordon build-1"])]
     Uncordon(AgentNamed),
-    /// Never let an agent of this name come back
+    /// Remove an agent permanently; its name cannot be used again
     ///
-    /// It gets no more work, and what it runs is stopped, given back, and runs elsewhere; an
-    /// agent that does not answer loses its leases within 15 seconds. Once it holds nothing
-    /// its certificate is denied, as by `stead deny spiffe://CLUSTER/agent/NAME`, which does
-    /// not wait. To empty an agent that is to come back, drain it.
+    /// The agent gets no new jobs. Its running jobs are stopped and rescheduled on other agents. An
+    /// unresponsive agent loses its leases within 15 seconds.
+    ///
+    /// Once the agent has no jobs left, its certificate is denied. To deny the certificate
+    /// immediately, run `stead deny spiffe://CLUSTER/agent/NAME`. To take an agent out of service
+    /// temporarily, use `stead agent drain` instead.
+    #[command(after_help = examples!["stead agent remove build-1"])]
     Remove(AgentNamed),
 }
 
 #[derive(Args, Debug)]
 pub struct AgentNamed {
-    /// As `stead agents` lists it
+    /// Agent name, as listed by `stead agents`
     pub name: String,
     #[command(flatten)]
     pub farm: Farm,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
@@ -45,13 +57,18 @@ pub struct AgentNamed {
 pub struct Drain {
     #[command(flatten)]
     pub agent: AgentNamed,
-    /// When what still runs is stopped, and runs elsewhere, but for deploys, which fail: 90s, 30m, 2h; or `none`
-    #[arg(long, value_name = "TIME", default_value = "1h")]
+    /// Time to let running jobs finish, such as 90s, 30m or 2h, or `none` for no limit
+    ///
+    /// At the deadline, remaining jobs are stopped and rescheduled on other agents. Deployment jobs
+    /// fail instead.
+    #[arg(long, value_name = "DURATION", default_value = "1h")]
     pub deadline: String,
-    /// Stop what runs now
+    /// Stop running jobs immediately instead of waiting for the deadline
     #[arg(long, conflicts_with = "deadline")]
     pub force: bool,
-    /// Wait until the agent is empty, and say how it goes; ends with 3 where it is lost or removed before
+    /// Wait until the agent has no jobs left, and print progress
+    ///
+    /// Exits with code 3 if the agent is lost or removed first.
     #[arg(long)]
     pub monitor: bool,
 }
@@ -60,7 +77,7 @@ pub struct Drain {
 pub struct Agents {
     #[command(flatten)]
     pub farm: Farm,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
 }

@@ -5,23 +5,28 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::Farm;
+use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Login {
-    /// As `stead token create --role client` or `--role admin` printed it
+    /// Join token from `stead token create --role client` or `--role admin`
     #[arg(long, value_name = "TOKEN", env = "STEADING_TOKEN", hide_env_values = true)]
     pub token: String,
-    /// https://HOST:PORT; several are separated by commas
+    /// Coordinator addresses (https://HOST:PORT), comma-separated
     #[arg(long, value_name = "ENDPOINT,...", env = "STEADING_COORDINATOR")]
     pub coordinator: String,
-    /// Who is to be known by the certificate, unless the token says it
+    /// Name to log in as; required unless the token was created with --name
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// The file that is written, with the certificate in a folder beside it
-    /// [default: what STEADING_CONTEXT names, if that is not there yet; without it ~/.config/steading/context.json]
+    /// Context file to write [default: $STEADING_CONTEXT if set, otherwise
+    /// ~/.config/steading/context.json]
+    ///
+    /// A context file holds the farm's addresses and points to your certificate, which is stored in
+    /// a directory next to it. If STEADING_CONTEXT names an existing file, that file is only
+    /// replaced if you also pass it here.
     #[arg(long, value_name = "FILE")]
     pub context: Option<PathBuf>,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
@@ -34,37 +39,48 @@ pub struct Token {
 
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
-    /// Make one, and print it
+    /// Create a join token and print it
+    #[command(after_help = examples![
+        "# Let up to 10 agents join the pool `linux` within an hour",
+        "stead token create --pool linux --uses 10 --ttl 1h",
+        "# Let a user log in",
+        "stead token create --role client --name ada",
+        "# Also print build tool settings for the cache of project `web`",
+        "stead token create --name ada --for-cache web",
+    ])]
     Create(TokenCreate),
-    /// List those whose time is not over, without their secrets
+    /// List unexpired join tokens, without their secrets
+    #[command(after_help = examples!["stead token list"])]
     List(TokenList),
-    /// Let nobody in with it any more
+    /// Revoke a join token, so that it can no longer be used to join
+    #[command(after_help = examples!["stead token revoke 7f3a9c1e"])]
     Revoke(TokenRevoke),
 }
 
 #[derive(Args, Debug)]
 pub struct TokenCreate {
-    /// What who joins with it becomes
+    /// Role that the token grants
     #[arg(long, value_enum, default_value_t = TokenRole::Agent)]
     pub role: TokenRole,
-    /// For a client whose build tools are to use this project's cache: also print each tool's lines
+    /// Create a client token, and also print the settings that build tools need to use this
+    /// project's cache; PROJECT defaults to `default`
     #[arg(long, value_name = "PROJECT", num_args = 0..=1, default_missing_value = "default",
           conflicts_with_all = ["role", "pool"])]
     pub for_cache: Option<String>,
-    /// The pool that the agent must be in [default: any]
+    /// Only let agents join this pool [default: any pool]
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
-    /// The name of who joins, also if another has it now [default: any that is free]
+    /// Name to join as, even if that name is already in use [default: any unused name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// How many may join with it
+    /// Number of times that the token can be used
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=500))]
     pub uses: u32,
-    /// How long it is good: 90s, 15m, 12h, 7d
+    /// Lifetime of the token, such as 90s, 15m, 12h or 7d
     #[arg(long, value_name = "DURATION", default_value = "15m")]
     pub ttl: String,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -74,19 +90,19 @@ pub struct TokenCreate {
 /// What somebody joins as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TokenRole {
-    /// Runs jobs.
+    /// An agent, which runs jobs
     Agent,
-    /// Submits runs and looks at them.
+    /// A user or CI system that submits and views runs
     Client,
-    /// Operates the farm.
+    /// A user who operates the farm
     Admin,
-    /// Another coordinator.
+    /// An additional coordinator
     Coordinator,
 }
 
 #[derive(Args, Debug)]
 pub struct TokenList {
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -95,9 +111,9 @@ pub struct TokenList {
 
 #[derive(Args, Debug)]
 pub struct TokenRevoke {
-    /// The token, or its part before the first dot
+    /// Token ID (the part before the first dot), or the whole token
     pub id: String,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -106,19 +122,20 @@ pub struct TokenRevoke {
 
 #[derive(Args, Debug)]
 pub struct Deny {
-    /// ROLE/NAME as `client/ada` or `coordinator/3`, spiffe://CLUSTER/ROLE/NAME, or serial:HEX for one certificate
+    /// Identity to deny: ROLE/NAME (such as `client/ada` or `coordinator/3`),
+    /// spiffe://CLUSTER/ROLE/NAME, or serial:HEX for a single certificate
     #[arg(required_unless_present = "list")]
     pub subject: Option<String>,
-    /// Why, for those who read it later
+    /// Reason to record with the denial
     #[arg(long, default_value = "")]
     pub reason: String,
-    /// Also a name that nobody has, a coordinator that votes, or yourself
+    /// Allow denying an unused name, a voting coordinator or yourself
     #[arg(long)]
     pub force: bool,
-    /// Show who is denied, and why
+    /// List the denied identities and the reasons
     #[arg(long, conflicts_with_all = ["subject", "reason", "force"])]
     pub list: bool,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -127,9 +144,9 @@ pub struct Deny {
 
 #[derive(Args, Debug)]
 pub struct Allow {
-    /// As it was denied
+    /// Identity to allow again, as listed by `stead deny --list`
     pub subject: String,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]

@@ -10,58 +10,65 @@ use super::Coordinated;
 pub struct Backup {
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// Also write the key that opens submitted secrets, to FILE.keys
+    /// Also write the key that decrypts the farm's secrets, to FILE.keys
     #[arg(long)]
     pub include_keys: bool,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
-    /// Where it goes; none may be there
+    /// Backup file to create; must not exist yet
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
 
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// A file of `stead backup`. With --backup-store CLUSTER/TIME, or CLUSTER for its newest backup, or
-    /// nothing for the newest of the only cluster there
+    /// Backup file from `stead backup`, or the name of a backup in --backup-store
+    ///
+    /// With --backup-store, pass CLUSTER/TIME for a specific backup, or CLUSTER for that cluster's
+    /// newest backup. If the store has backups of only one cluster, omit BACKUP to restore the
+    /// newest.
     #[arg(value_name = "BACKUP", required_unless_present = "backup_store")]
     pub backup: Option<PathBuf>,
-    /// Where coordinators with --backup-store wrote their backups
+    /// Fetch the backup from the --backup-store of the old coordinators
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
-    /// The private half (PEM) of their --recovery-key-file, which opens the keys in such a backup
+    /// Private key (PEM) that matches the old coordinators' --recovery-key-file; decrypts the
+    /// secrets key in the backup
     #[arg(long, value_name = "FILE", requires = "backup_store", conflicts_with = "keys")]
     pub private_key_file: Option<PathBuf>,
-    /// The new coordinator's; made where it is missing
+    /// Data directory of the new coordinator; created if it does not exist
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// The origin of the farm that the backup is of, or a copy of it
+    /// Object store of the backed-up farm, or a copy of that store
     #[arg(long, value_name = "DIR|URL")]
     pub object_store: Option<String>,
-    /// What `stead backup --include-keys` wrote beside the backup
+    /// Key file that `stead backup --include-keys` wrote next to the backup
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
-    /// The old farm's coordinators end and start no more, wherever they see this object store. Not for a drill
+    /// Take over the object store and permanently stop the old farm
+    ///
+    /// Every old coordinator that can access this object store shuts down and refuses to start
+    /// again. Do not use this option for a restore drill.
     #[arg(long, requires = "object_store")]
     pub take_over: bool,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Recover {
-    /// Of a coordinator that is stopped
+    /// Data directory of a surviving coordinator, which must be stopped
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Only print what it holds, to compare the survivors
+    /// Only print the coordinator's Raft term and index, to compare the surviving coordinators
     #[arg(long, conflicts_with = "i_accept_data_loss")]
     pub show: bool,
-    /// What only the lost coordinators had is lost
+    /// Confirm that changes stored only on the lost coordinators will be lost
     #[arg(long)]
     pub i_accept_data_loss: bool,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }

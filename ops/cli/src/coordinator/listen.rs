@@ -46,7 +46,10 @@ pub(super) async fn bind(address: &Address) -> Result<(String, Listener), Failur
 async fn bind_unix(path: &Path) -> Result<UnixListener, Failure> {
     if path.exists() {
         if UnixStream::connect(path).await.is_ok() {
-            return Err(Failure::usage(format!("another process listens on `{}`", path.display())));
+            return Err(Failure::usage(format!(
+                "another process is already listening on `{}`",
+                path.display()
+            )));
         }
         // What a killed process left. A file that is no socket stays: then bind says so.
         let socket = std::fs::symlink_metadata(path)
@@ -83,19 +86,20 @@ impl Address {
         let address = text.strip_prefix("http://").unwrap_or(text);
         let Ok(address) = address.parse::<SocketAddr>() else {
             return Err(Failure::usage(format!(
-                "`{text}` is no address\n  hint: write https://HOST:PORT, unix:PATH or 127.0.0.1:PORT"
+                "invalid listen address `{text}`\n  \
+                 hint: use https://HOST:PORT, unix:PATH or 127.0.0.1:PORT"
             )));
         };
         if !address.ip().is_loopback() {
             return Err(Failure::usage(format!(
-                "`{text}` is not on this machine, and plain text does not leave it\n  \
-                 hint: write unix:PATH or 127.0.0.1:PORT"
+                "cannot listen on `{text}` without TLS, because it is not a loopback address\n  \
+                 hint: use https://HOST:PORT, unix:PATH or 127.0.0.1:PORT"
             )));
         }
         if !insecure_loopback {
             return Err(Failure::usage(format!(
-                "on `{text}` every user of this machine could connect\n  \
-                 hint: listen on unix:PATH, or say --insecure-loopback"
+                "listening on `{text}` would let every user of this machine connect\n  \
+                 hint: listen on unix:PATH, or pass --insecure-loopback"
             )));
         }
         Ok(Self::Loopback(address))
@@ -113,11 +117,11 @@ mod tests {
         check("127.0.0.1:0", true, "Loopback(127.0.0.1:0)");
         check("http://[::1]:7", true, "Loopback([::1]:7)");
         check("127.0.0.1:0", false, "every user");
-        check("0.0.0.0:7", true, "not on this machine");
+        check("0.0.0.0:7", true, "not a loopback address");
         check("https://0.0.0.0:7000", false, "Tls(\"0.0.0.0:7000\")");
-        check("https://farm", false, "no endpoint");
-        check("localhost", true, "no address");
-        check("unix:", true, "no address");
+        check("https://farm", false, "invalid endpoint");
+        check("localhost", true, "invalid listen address");
+        check("unix:", true, "invalid listen address");
     }
 
     #[tokio::test]

@@ -23,12 +23,14 @@ pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<Page>, Failu
     let certificate = args.http_cert.as_ref().map(read).transpose().map_err(Failure::Usage)?;
     if certificate.is_none() && !address.ip().is_loopback() {
         return Err(Failure::usage(format!(
-            "on {address} sessions would leave this machine in plain text\n  hint: say --http-cert, or listen on 127.0.0.1 behind a proxy"
+            "serving the web UI on {address} without TLS would expose web sessions to the \
+             network\n  \
+             hint: pass --http-cert, or listen on 127.0.0.1 behind a reverse proxy"
         )));
     }
     let listener = TcpListener::bind(address)
         .await
-        .with_context(|| format!("cannot serve the page on {address}"))?;
+        .with_context(|| format!("cannot serve the web UI on {address}"))?;
     let bound = listener.local_addr()?;
     let url = match certificate.is_some() {
         true => format!("https://{bound}").trim_end_matches(":443").to_owned(),

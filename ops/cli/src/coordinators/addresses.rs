@@ -45,7 +45,7 @@ fn present(members: &[v1::ClusterMember], for_people: bool) -> Vec<String> {
 /// know stay: one may lead to a load balancer.
 pub(super) fn note(context: &Path, members: &[v1::ClusterMember]) {
     if let Err(error) = update(context, members) {
-        tracing::debug!(%error, "the context stays as it is");
+        tracing::debug!(%error, "cannot update the addresses in the context file");
     }
 }
 
@@ -63,7 +63,7 @@ fn update(context: &Path, members: &[v1::ClusterMember]) -> anyhow::Result<()> {
     if !present.is_empty() && *listed != before {
         let was = std::fs::metadata(&path)?;
         let is_own = was.uid() == nix::unistd::geteuid().as_raw() && !was.permissions().readonly();
-        anyhow::ensure!(is_own, "it is read-only, or somebody else's");
+        anyhow::ensure!(is_own, "the file is read-only or owned by another user");
         steading_base::replace(&path, &serde_json::to_vec_pretty(&file)?)?;
         std::fs::set_permissions(&path, was.permissions())?;
     }
