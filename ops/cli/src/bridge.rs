@@ -22,6 +22,7 @@ use crate::out;
 use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, row};
+use crate::verbs::examples;
 
 /// What the label ends in whose jobs may run twice, unless that is said.
 const SPOT: &str = "-spot";
@@ -32,69 +33,114 @@ pub struct Bridge {
     verb: Verb,
     #[command(flatten)]
     coordinated: Coordinated,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Be GitHub's runners. Said again it changes what is named, as the key, and the rest stays
+    /// Create or update a runner bridge for GitHub
+    ///
+    /// A bridge provisions an ephemeral self-hosted runner on the farm for each waiting job that
+    /// has one of the bridge's labels in `runs-on`. When you update a bridge, options that you omit
+    /// keep their values.
+    #[command(after_help = examples![
+        "stead bridge github https://github.com/acme --app 123456 --key app.pem \\",
+        "    --runner actions-runner-linux-x64.tar.gz",
+        "# Replace the key and keep all other settings",
+        "stead bridge github https://github.com/acme --key new-app.pem",
+    ])]
     Github(Set),
-    /// Be Forgejo's runners, from release 15 on; likewise
+    /// Create or update a runner bridge for Forgejo 15 or later
+    ///
+    /// A bridge runs each waiting job that has one of the bridge's labels in `runs-on` on the farm.
+    /// When you update a bridge, options that you omit keep their values.
+    #[command(after_help = examples![
+        "stead bridge forgejo https://git.example.com/acme --key token.txt",
+    ])]
     Forgejo(Set),
-    /// Be Gitea's runners, from release 1.25 on; likewise
+    /// Create or update a runner bridge for Gitea 1.25 or later
+    ///
+    /// A bridge runs each waiting job that has one of the bridge's labels in `runs-on` on the farm.
+    /// When you update a bridge, options that you omit keep their values.
+    #[command(after_help = examples![
+        "stead bridge gitea https://git.example.com/acme --key token.txt",
+        "# Offer a label for spot machines and a label for agents with a GPU",
+        "stead bridge gitea https://git.example.com/acme --labels build=spot,ml+gpu",
+    ])]
     Gitea(Set),
-    /// Give the forge's own runner, or a newer one: GitHub refuses one that is about a month behind
+    /// Upload or update the official runner software that a bridge starts
+    ///
+    /// GitHub rejects a runner about 30 days after a newer version is released, so upload each new
+    /// release.
+    #[command(after_help = examples!["stead bridge runner acme actions-runner-linux-x64.tar.gz"])]
     Runner {
-        /// The bridge's
+        /// Bridge name
         name: String,
-        /// GitHub's `actions-runner-linux-….tar.gz`, or its folder; the program of Forgejo or Gitea
+        /// GitHub's `actions-runner-linux-*.tar.gz` archive or its unpacked directory, or the
+        /// Forgejo or Gitea runner binary
         file: PathBuf,
     },
-    /// List them, what they are doing, and what is wrong with them
+    /// List bridges with their runner counts and problems
+    #[command(after_help = examples!["stead bridge list"])]
     List,
-    /// Take no more jobs. Those that run come to their end, then its labels are removed at the forge
+    /// Remove a bridge
+    ///
+    /// The bridge stops accepting jobs. After its running jobs finish, its labels are removed from
+    /// GitHub, Gitea or Forgejo.
+    #[command(after_help = examples!["stead bridge remove acme"])]
     Remove {
-        /// The bridge's
+        /// Bridge name
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 struct Set {
-    /// The organisation or repository whose jobs it takes, as a browser has it; of Forgejo and Gitea also the server
+    /// Web URL of the organization or repository to run jobs for; with Forgejo and Gitea, the
+    /// server's URL also works
     url: String,
-    /// A file with a token that may manage its runners, or with the App's private key; `-` for standard input
+    /// File with an access token that can manage runners, or with the GitHub App's private key; `-`
+    /// reads stdin
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// The GitHub App whose key that is: its id or client id; `--app=` where a token takes its place
+    /// App ID or client ID of the GitHub App that --key belongs to; pass `--app=` to switch back to
+    /// an access token
     #[arg(long, value_name = "ID")]
     app: Option<String>,
-    /// The forge's own runner, as for `stead bridge runner`. GitHub needs it; without it the farm executes the jobs
-    /// of Forgejo and Gitea itself, and they outlive their machines
+    /// Official runner software, as for `stead bridge runner`; required for GitHub
+    ///
+    /// Without this option, the farm executes Forgejo and Gitea jobs itself, which lets a job
+    /// restart elsewhere if its machine is lost.
     #[arg(long, value_name = "FILE")]
     runner: Option<PathBuf>,
-    /// Whose runs, caches, limits and costs they are [default: default]
+    /// Project whose runs, cache, limits and costs the jobs belong to [default: default]
     #[arg(long, value_name = "NAME", env = "STEADING_PROJECT")]
     project: Option<String>,
-    /// What it is called here [default: the end of the address]
+    /// Bridge name [default: the last segment of the URL]
     #[arg(long)]
     name: Option<String>,
-    /// What workflows write in `runs-on`: LABEL[=spot|on-demand][+LABEL OF AGENTS]…. Jobs of a spot label prefer spot
-    /// machines and run again when these are lost; others never run there, nor twice [default: NAME,NAME-spot]
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    /// Labels that workflows use in `runs-on`, comma-separated [default: NAME,NAME-spot]
+    ///
+    /// Each label has the form LABEL[=spot|on-demand][+AGENT_LABEL]..., where each AGENT_LABEL is a
+    /// label that the agent must have. A label that ends in `-spot` defaults to `spot`, and any
+    /// other to `on-demand`.
+    ///
+    /// Jobs with a spot label prefer spot machines and are re-run if the machine is lost. Other
+    /// jobs never run on spot machines and never run twice.
+    #[arg(long, value_name = "LABEL,...", value_delimiter = ',')]
     labels: Vec<String>,
-    /// Most runners at once [default: 100]
-    #[arg(long, value_name = "NUMBER")]
+    /// Maximum number of concurrent runners [default: 100]
+    #[arg(long, value_name = "N")]
     most: Option<u32>,
-    /// Hire on agents for strangers alone, and take the jobs of forks
+    /// Accept jobs from forks, and provision runners only on agents started with --foreign
     #[arg(long)]
     foreign: bool,
-    /// GitHub's runner group [default: the default one]
+    /// GitHub runner group [default: GitHub's default group]
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
-    /// How long a runner waits for a job [default: 2m]
+    /// How long an idle runner waits for a job [default: 2m]
     #[arg(long, value_name = "DURATION")]
     idle: Option<String>,
 }
@@ -113,7 +159,7 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
             let known = all(farm).await?.into_iter().find(|it| it.name == name);
             let known = known.and_then(|it| it.bridge).ok_or_else(|| {
                 Failure::usage(format!(
-                    "there is no bridge `{name}`: `stead bridge list` names them"
+                    "bridge `{name}` not found\n  hint: `stead bridge list` lists the bridges"
                 ))
             })?;
             let forge = known.forge.parse().map_err(anyhow::Error::from)?;
@@ -125,7 +171,7 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
             out::answer(
                 json,
                 as_json(&it),
-                format_args!("bridge `{name}` starts {version} from now on"),
+                format_args!("bridge `{name}` now uses runner {version}"),
             )
         }
         Verb::List => list(&all(farm).await?, json),
@@ -134,12 +180,15 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
             let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
             let left = match it.queued + it.idle + it.busy {
                 0 => String::new(),
-                left => format!(", and goes with its {}", count(left.into(), "runner")),
+                left => format!(
+                    " and will be removed when no runners remain (currently {})",
+                    count(left.into(), "runner")
+                ),
             };
             out::answer(
                 json,
                 as_json(&it),
-                format_args!("bridge `{}` takes no more jobs{left}", it.name),
+                format_args!("bridge `{}` no longer accepts jobs{left}", it.name),
             )
         }
     };
@@ -183,17 +232,15 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
     let idle_ms = args.idle.map(|it| duration_ms(&it, 0, "90s or 5m")).transpose()?;
     let key = match &args.key {
         Some(file) if file.as_os_str() == "-" => {
-            std::io::read_to_string(std::io::stdin()).context("cannot read the key")
+            std::io::read_to_string(std::io::stdin()).context("cannot read the key from stdin")
         }
         // It may be the token itself.
-        Some(file) => {
-            std::fs::read_to_string(file).context("cannot read the file that `--key` names")
-        }
+        Some(file) => std::fs::read_to_string(file).context("cannot read the `--key` file"),
         None => Ok(String::new()),
     };
     let key = key.map_err(Failure::Usage)?;
     if args.key.is_some() && key.trim().is_empty() {
-        return Err(Failure::usage("the file that `--key` names is empty"));
+        return Err(Failure::usage("the `--key` file is empty"));
     }
     let known = all(farm).await?.into_iter().find(|it| it.name == name && !it.removed);
     let known = known.and_then(|it| it.bridge);
@@ -205,7 +252,8 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
     let project = args.project.unwrap_or_else(|| known.project.clone());
     if !known.url.is_empty() && project != known.project {
         return Err(Failure::usage(format!(
-            "bridge `{name}` is of project `{}`: choose another `--name`, or remove it first",
+            "bridge `{name}` already exists in project `{}`\n  \
+             hint: choose another `--name`, or remove that bridge first",
             known.project
         )));
     }
@@ -225,26 +273,31 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
         idle_ms: idle_ms.unwrap_or(known.idle_ms),
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
-    let info = farm.ask("set the bridge", &request, BridgesClient::set_bridge).await?;
+    let info = farm.ask("configure the bridge", &request, BridgesClient::set_bridge).await?;
     let bridge = info.bridge.clone().unwrap_or_default();
-    let said = format!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url));
+    let said = format!(
+        "bridge `{name}` runs jobs from {} that use one of these labels:",
+        clean(&bridge.url)
+    );
     out::answer(json, as_json(&info), said)?;
     for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {
         let how = match (it.spot, forge == Forge::GitHub || info.runner.is_none()) {
-            (true, true) => "on a spot machine, and again if that is lost",
-            (true, false) => "on a spot machine, once",
-            (false, _) => "on demand, never twice",
+            (true, true) => "spot machine; re-run if the machine is lost",
+            (true, false) => "spot machine; never re-run",
+            (false, _) => "on-demand machine; never re-run",
         };
         out::say(json, format_args!("  runs-on: {label:<24} # {how}"))?;
     }
     if forge != Forge::GitHub && info.runner.is_some() && !bridge.foreign {
         tell_line!(
-            "note: its own runner does not say whose job it has, so forks' jobs run on ordinary agents"
+            "note: the official runner does not report where a job comes from, so jobs from forks \
+             will run on regular agents"
         );
     }
     if forge == Forge::GitHub && info.runner.is_none() {
         tell_line!(
-            "next: `stead bridge runner {name} FILE`, with an archive from github.com/actions/runner/releases"
+            "next: download a runner archive from github.com/actions/runner/releases and run \
+             `stead bridge runner {name} FILE`"
         );
     }
     Ok(())
@@ -262,7 +315,7 @@ fn labels(name: &str, given: &[String]) -> Result<HashMap<String, v1::bridge::La
             Some((label, "on-demand")) => (label, false),
             Some(_) => {
                 return Err(Failure::usage(format!(
-                    "`{first}` is neither LABEL=spot nor LABEL=on-demand"
+                    "invalid label `{first}`: expected LABEL, LABEL=spot or LABEL=on-demand"
                 )));
             }
         };
@@ -293,21 +346,21 @@ fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
         return all.iter().map(as_json).try_for_each(out::line);
     }
     let mut rows = vec![row([
-        "BRIDGE", "LABELS", "BUSY", "IDLE", "QUEUED", "MOST", "PROJECT", "RUNNER", "FORGE",
+        "BRIDGE", "LABELS", "BUSY", "IDLE", "QUEUED", "MAX", "PROJECT", "RUNNER", "FORGE",
     ])];
     for it in all {
         let bridge = it.bridge.clone().unwrap_or_default();
         let runner = it.runner.as_ref();
         let labels = if it.removed {
-            "(goes)".to_owned()
+            "(removing)".to_owned()
         } else {
             Vec::from_iter(BTreeSet::from_iter(bridge.labels.into_keys())).join(",")
-                + if bridge.foreign { " (foreign)" } else { "" }
+                + if bridge.foreign { " (untrusted)" } else { "" }
         };
         let [busy, idle, queued, most] =
             [it.busy, it.idle, it.queued, bridge.most].map(|it| it.to_string());
         let runner = runner
-            .map_or(if bridge.forge == "github" { "none" } else { "the farm" }, |it| &it.version);
+            .map_or(if bridge.forge == "github" { "none" } else { "built-in" }, |it| &it.version);
         rows.push(row([
             &it.name,
             &labels,
@@ -320,7 +373,7 @@ fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
             &bridge.url,
         ]));
     }
-    let without = "no bridges yet: `stead bridge github --help`";
-    out::table(&rows, &["MOST", "PROJECT", "RUNNER", "FORGE"], without)?;
+    let without = "no bridges yet; see `stead bridge github --help`";
+    out::table(&rows, &["MAX", "PROJECT", "RUNNER", "FORGE"], without)?;
     problems(all).try_for_each(|problem| out::line(format!("- {problem}")))
 }

@@ -16,6 +16,7 @@ use crate::context;
 use crate::exit::Failure;
 use crate::out;
 use crate::text::{bytes, clean, count, row, table};
+use crate::verbs::examples;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -27,46 +28,76 @@ pub struct Cache {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Count the blobs and results of each project. For admins
+    /// Show the number and size of blobs and cached results per project (admin only)
+    #[command(after_help = examples!["stead cache stats"])]
     Stats(Survey),
-    /// Tell what nobody needs any more; with --delete, let it go
+    /// Preview garbage collection, or run it with --delete (admin only)
     ///
-    /// Results that were not used for 30 days go. Blobs that no run, result or cache entry reaches are
-    /// condemned, and deleted by a pass a day later or more if nobody has asked for them since. The leader makes
-    /// such a pass once a day by itself. For admins.
+    /// Garbage collection deletes cached results that have not been used for 30 days. It also marks
+    /// blobs that no run, result or cache entry references. A later collection deletes a marked
+    /// blob after at least a day, unless the blob has been requested since. The leader collects
+    /// garbage automatically once a day.
+    #[command(after_help = examples![
+        "# Show what would be deleted",
+        "stead cache gc",
+        "# Collect garbage now",
+        "stead cache gc --delete",
+    ])]
     Gc {
-        /// Do it
+        /// Collect garbage instead of only previewing
         #[arg(long)]
         delete: bool,
         #[command(flatten)]
         survey: Survey,
     },
-    /// Look whether all blobs are there that runs, results and cache entries name; exits with 3 if not. For admins
+    /// Check that every blob referenced by a run, result or cache entry exists (admin only)
     ///
-    /// Without an object store results are not looked into, and what may have been evicted is only counted.
+    /// Exits with code 3 if a blob is missing or corrupt. On a farm without an object store, cached
+    /// results are not checked, and blobs that may have been evicted are only counted.
+    #[command(after_help = examples![
+        "stead cache verify",
+        "# Also detect corrupt blobs",
+        "stead cache verify --content",
+    ])]
     Verify {
-        /// Also read every blob; those that are corrupt go
+        /// Also read and hash every blob, and delete corrupt blobs
         #[arg(long)]
         content: bool,
         #[command(flatten)]
         survey: Survey,
     },
-    /// Count entries of a project that are bad; with --delete, remove them
+    /// Count a project's matching cache entries, or remove them with --delete (admin only)
     ///
-    /// Those of all branches and people go, and are made anew by the next build. For twenty seconds a door or a job may
-    /// still get one. For admins.
+    /// Use this command to get rid of bad entries. Matching entries are removed for all branches
+    /// and users, and the next build re-creates them. A cache proxy or a job may still get a
+    /// removed entry for up to 20 seconds.
+    #[command(after_help = examples![
+        "# Count the entries that Gradle stored",
+        "stead cache forget --project web --tool gradle",
+        "# Remove `actions/cache` entries by key prefix",
+        "stead cache forget --project web --key npm-linux- --delete",
+    ])]
     Forget(forget::Forget),
-    /// Believe nothing that an agent wrote since a time, and list the jobs and artifacts made from it
+    /// Distrust an agent's cache writes, and list the affected jobs and artifacts (admin only)
     ///
-    /// Its results of cached steps and its entries of `actions/cache` and of build tools are no hits, in any
-    /// project, and it writes no more of them. It still gets jobs, and their secrets: `stead agent remove` ends
-    /// that. Without --agent, the agents in quarantine are listed. For admins.
+    /// The step results, `actions/cache` entries and build tool entries that the agent wrote after
+    /// --since become cache misses in every project, and the agent cannot write new ones. The agent
+    /// still receives jobs and their secrets; run `stead agent remove` to stop that.
+    ///
+    /// Without --agent, this command lists the quarantined agents.
+    #[command(after_help = examples![
+        "stead cache quarantine --agent build-1 --since 7d",
+        "# List the quarantined agents",
+        "stead cache quarantine",
+        "# Trust the agent again",
+        "stead cache quarantine --agent build-1 --lift",
+    ])]
     Quarantine(quarantine::Quarantine),
 }
 
 #[derive(Args, Debug)]
 struct Survey {
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -91,10 +122,10 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let request = v1::SurveyRequest { purpose: purpose.into() };
     let found = coordinators.call(FIRST_ANSWER_MAX, &request, CacheClient::survey);
     let found = found.await.map_err(|it| match it.code() {
-        Code::Unimplemented => {
-            Failure::usage("the farm is of an earlier version: upgrade its coordinators")
-        }
-        _ => refusal("look at the cache", it),
+        Code::Unimplemented => Failure::usage(
+            "the farm's version does not support this command; upgrade all coordinators first",
+        ),
+        _ => refusal("inspect the cache", it),
     })?;
     match verb {
         _ if args.json => out::line(as_json(&found, purpose))?,
@@ -105,8 +136,9 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let is_damaged = found.projects.iter().any(|it| it.missing + it.corrupt > 0);
     if is_damaged && matches!(verb, Verb::Verify { .. }) {
         return Err(Failure::Farm(anyhow::anyhow!(
-            "blobs are lost\n  hint: steps are executed again by themselves; logs and artifacts that are gone stay \
-             so. See ops/runbooks/cache.md"
+            "some blobs are missing or corrupt\n  \
+             hint: affected steps re-run automatically, but lost logs and artifacts are not \
+             re-created; see ops/runbooks/cache.md"
         )));
     }
     Ok(())
@@ -124,39 +156,50 @@ fn stats(found: &v1::SurveyResponse) -> String {
         + if found.has_origin {
             ""
         } else {
-            "cached results are not counted: this farm has no object store\n"
+            "cached results are not counted, because this farm has no object store\n"
         }
 }
 
 fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
     if !found.has_origin {
-        return "this farm has no object store: its coordinator evicts by itself, beyond `store_bytes_max`\n"
+        return "this farm has no object store to collect; the coordinator evicts blobs \
+             automatically when its cache exceeds `store_bytes_max`\n"
             .to_owned();
     }
     let size = |amount: Option<v1::Amount>| bytes(amount.unwrap_or_default().bytes);
     let heads =
-        ["PROJECT", "SIZE", "OLD RESULTS", "UNREACHED", if deletes { "DELETED" } else { "DUE" }];
+        ["PROJECT", "SIZE", "OLD RESULTS", "UNREFERENCED", if deletes { "DELETED" } else { "DUE" }];
     let table = of_projects(found, heads, |it| {
         vec![size(it.stored), it.results_old.to_string(), size(it.unreached), size(it.due)]
     });
     let days = count(found.results_kept_ms / (24 * HOUR_MS), "day");
     let next = match found.due_in_ms.div_ceil(HOUR_MS) {
         0 if deletes => {
-            "what nothing refers to and is a day old is marked: it is due in a day".to_owned()
+            "marked unreferenced blobs that are more than a day old; they become due for deletion \
+             in a day"
+                .to_owned()
         }
-        0 => {
-            "--delete deletes what was marked a day ago (DUE), and marks what nothing refers to (UNREACHED) and is a day old".to_owned()
-        }
+        0 => "--delete would delete the blobs marked at least a day ago (DUE), and mark \
+             UNREFERENCED blobs that are more than a day old"
+            .to_owned(),
         hours => format!(
-            "no blob is due for another {}: the last pass is not a day old",
+            "no blobs are due for deletion for another {}, because the last garbage collection was \
+             less than a day ago",
             count(hours, "hour")
         ),
     };
-    let done = if deletes { "are removed" } else { "go with --delete; nothing was changed" };
+    let done = if deletes {
+        "were removed"
+    } else {
+        "would be removed with --delete; nothing was changed"
+    };
     let lost = match found.projects.iter().map(|it| it.missing).sum() {
         0 => String::new(),
         blobs => {
-            format!("warning: the store lacks {}: see `stead cache verify`\n", count(blobs, "blob"))
+            format!(
+                "warning: the object store is missing {}; run `stead cache verify`\n",
+                count(blobs, "blob")
+            )
         }
     };
     format!("{table}results unused for {days} {done}\n{next}\n{lost}")
@@ -168,13 +211,15 @@ fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {
         vec![it.stored.unwrap_or_default().blobs.to_string(), it.missing.to_string(), corrupt]
     });
     for it in found.projects.iter().filter(|it| it.missing > 0) {
-        let more = if it.missing > it.missing_digests.len() as u64 { ", among others" } else { "" };
+        let more =
+            if it.missing > it.missing_digests.len() as u64 { " (partial list)" } else { "" };
         text += &format!("missing in {}{more}:\n", clean(&it.project));
         text.extend(it.missing_digests.iter().map(|digest| format!("  {}\n", clean(digest))));
     }
     for it in found.projects.iter().filter(|it| it.evicted > 0) {
         let (project, blobs) = (clean(&it.project), count(it.evicted, "blob"));
-        text += &format!("evicted or lost in {project}: {blobs} of ended runs and cache entries\n");
+        text +=
+            &format!("evicted or lost in {project}: {blobs} of finished runs and cache entries\n");
     }
     text
 }

@@ -18,6 +18,7 @@ use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
+use crate::verbs::examples;
 
 /// How long a coordinator may say nothing, milliseconds.
 const SILENT_MS_MAX: i64 = 10_000;
@@ -34,35 +35,49 @@ pub struct Cluster {
     verb: Verb,
     #[command(flatten)]
     coordinated: Coordinated,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List the coordinators, as the one that leads sees them
+    /// List the coordinators and their health, as seen by the leader
+    #[command(after_help = examples!["stead cluster status"])]
     Status,
-    /// Say what to run on a machine that shall be another coordinator
+    /// Print the command that adds a coordinator on another machine
+    #[command(after_help = examples!["stead cluster add"])]
     Add,
-    /// Take a coordinator out of the group
+    /// Remove a coordinator from the cluster
+    #[command(after_help = examples!["stead cluster remove 3"])]
     Remove {
-        /// As `stead cluster status` lists it
+        /// Coordinator ID, as listed by `stead cluster status`
         #[arg(value_name = "ID")]
         replica: u64,
-        /// Also where no other can take its place, so that the number of voters becomes even
+        /// Remove the coordinator even if no other can replace it, leaving an even number of voters
         #[arg(long)]
         force: bool,
     },
-    /// Let another coordinator lead
+    /// Transfer leadership to another coordinator
+    #[command(after_help = examples![
+        "stead cluster transfer",
+        "# Make coordinator 2 the leader",
+        "stead cluster transfer 2",
+    ])]
     Transfer {
-        /// As `stead cluster status` lists it [default: whoever is most up to date]
+        /// ID of the new leader, as listed by `stead cluster status` [default: the most up-to-date
+        /// coordinator]
         #[arg(value_name = "ID")]
         replica: Option<u64>,
     },
-    /// Use what the new version of all coordinators brings, now and not after a day: there is no way back
+    /// Commit an upgrade now instead of after a day; this cannot be undone
+    ///
+    /// Committing enables the features of the version that all coordinators now run. Older versions
+    /// can no longer start afterwards.
+    #[command(after_help = examples!["stead cluster commit-upgrade"])]
     CommitUpgrade,
-    /// Let jobs begin in a farm that was restored
+    /// Let jobs start on a farm that is paused after `stead restore`
+    #[command(after_help = examples!["stead cluster resume"])]
     Resume,
 }
 
@@ -80,17 +95,18 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
         Verb::Add => {
             let line = line_to_join(&of(reach).await?);
             tell_line!("{}", crate::args::ALIKE);
-            let lead = "run this on the new machine, with a directory and an address of its own:";
+            let lead = "run this command on the new machine, filling in its own data directory and \
+                 address:";
             out::answer(json, json!({ "run": line }), format_args!("{lead}\n{line}"))
         }
         Verb::Remove { replica, force } => remove(reach, replica, force, json).await,
         Verb::Transfer { replica } => {
             let moved = ask_to_transfer(reach, replica).await;
-            let leader = moved.map_err(|status| refusal("transfer the leadership", status))?;
+            let leader = moved.map_err(|status| refusal("transfer leadership", status))?;
             out::answer(
                 json,
                 json!({ "leader": leader }),
-                format_args!("coordinator {leader} leads"),
+                format_args!("coordinator {leader} is now the leader"),
             )
         }
         Verb::CommitUpgrade => upgrade::commit(reach, json).await,
@@ -106,17 +122,18 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
 /// [`Failure`] where the farm does not answer.
 pub(crate) async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     let request = v1::GetClusterStatusRequest {};
-    reach.ask("ask for the coordinators", &request, ClusterClient::get_cluster_status).await
+    reach.ask("get the cluster status", &request, ClusterClient::get_cluster_status).await
 }
 
 async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Result<(), Failure> {
     let request = v1::RemoveReplicaRequest { replica_id, force };
     let removed = reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica);
     removed.await.map_err(|status| not_removed(status, force))?;
-    let said = format!("coordinator {replica_id} is out of the group");
+    let said = format!("removed coordinator {replica_id} from the cluster");
     out::done(json, &replica_id.to_string(), "removed", said)?;
     tell_line!(
-        "note: contexts that are not used, or cannot be written, learn of no other coordinators: see runbooks/voter-missing.md"
+        "note: context files that are unused or read-only are not updated with the current \
+         coordinator addresses; see ops/runbooks/voter-missing.md"
     );
     Ok(())
 }
@@ -125,7 +142,7 @@ async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Resu
 fn not_removed(status: tonic::Status, forced: bool) -> Failure {
     match (status.code(), forced) {
         (Code::FailedPrecondition, false) => Failure::usage(format!(
-            "{}\n  hint: `stead cluster add` another one first, or say --force",
+            "{}\n  hint: add a replacement with `stead cluster add` first, or pass --force",
             status.message()
         )),
         _ => refusal("remove the coordinator", status),
@@ -176,7 +193,7 @@ fn line_to_join(status: &v1::ClusterStatus) -> String {
     }
     // Made apart: it is a secret, and of use once.
     let line = line_of_coordinator(&join, Some("TOKEN"));
-    format!("{line}{backups}  # of `stead token create --role coordinator`")
+    format!("{line}{backups}  # get TOKEN from `stead token create --role coordinator`")
 }
 
 /// What a new coordinator is started with: it joins these, with the token that they want
@@ -194,7 +211,7 @@ pub fn line_of_coordinator(join: &str, token: Option<&str>) -> String {
 }
 
 fn as_text(status: &v1::ClusterStatus) -> String {
-    let head = ["ID", "ROLE", "ENDPOINT", "BEHIND", "ANSWERED", "CLOCK", "DISK", "LEVEL"];
+    let head = ["ID", "ROLE", "ENDPOINT", "BEHIND", "LAST SEEN", "CLOCK", "DISK", "LEVEL"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     // A coordinator that was removed, and another one is at its place.
     let is_replaced = |left: &v1::ClusterMember| {
@@ -226,18 +243,26 @@ fn as_text(status: &v1::ClusterStatus) -> String {
     // One of them was started with the other's folder.
     let members = || status.members.iter().filter(|member| takes_part(member) && !member.removed);
     let twice = members().find_map(|one| {
-        let other = members().find(|other| other.replica_id > one.replica_id && other.endpoint == one.endpoint)?;
+        let other = members()
+            .find(|other| other.replica_id > one.replica_id && other.endpoint == one.endpoint)?;
         let (old, new) = (one.replica_id, other.replica_id);
         Some(match answers(one) {
-            false => format!("replica {new} stands where {old} was: `stead cluster remove {old}`\n"),
-            true => format!(
-                "replicas {old} and {new} have one endpoint: each needs a --data-dir and an address of \
-                 its own\n"
-            ),
+            false => {
+                format!(
+                    "coordinator {new} has replaced coordinator {old}; run `stead cluster remove \
+                     {old}`\n"
+                )
+            }
+            true => {
+                format!(
+                    "coordinators {old} and {new} have the same endpoint; each needs its own \
+                     --data-dir and address\n"
+                )
+            }
         })
     });
     let voters = status.members.iter().filter(|member| member.role() == Role::Voter).count();
-    let joint = if status.joint { ", its members are being changed" } else { "" };
+    let joint = if status.joint { ", membership is being changed" } else { "" };
     let upgrade = status.upgrade.map(|it| upgrade::describe(&it) + "\n").unwrap_or_default();
     format!(
         "cluster {}: {}, feature level {}{joint}\n{}{}{upgrade}",

@@ -57,23 +57,29 @@ const KEEP_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct Door {
-    /// Whose cache
+    /// Project whose cache to serve
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     project: String,
-    /// On loopback. Whoever has the token of the printed lines comes in
+    /// Loopback address to listen on; clients authenticate with the token that --lines prints
     #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
     listen: SocketAddr,
-    /// Write what trusted runs and everybody else read: for a CI server, when it builds a trusted ref. Wants a
-    /// grant with --vouch, and only lines that were printed with it open it [default: write for yourself alone]
+    /// Write to the trusted cache, which all runs and users read [default: write to your personal
+    /// cache]
+    ///
+    /// Use this option on a CI server while it builds a trusted ref. It requires the `vouch`
+    /// permission (`stead grant add --vouch`). The proxy then only accepts settings that were
+    /// printed with both --trusted and --lines.
     #[arg(long)]
     trusted: bool,
-    /// Print the lines that tell this tool of the door, and end. In a job: of the job's door
+    /// Print the settings that point this build tool at the cache proxy, and exit
+    ///
+    /// Inside a job, the settings point at the job's own cache proxy.
     #[arg(long, value_name = "TOOL", value_parser = PossibleValuesParser::new(TOOLS.iter().map(|it| it.name)))]
     lines: Option<String>,
-    /// Where it keeps what it fetched [default: below ~/.cache/steading/door]
+    /// Directory for the proxy's local cache [default: under ~/.cache/steading/door]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// What that may take, GiB
+    /// Maximum size of the local cache, in GiB
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     store_gib: u64,
     #[command(flatten)]
@@ -88,7 +94,8 @@ pub struct Door {
 pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     if !args.listen.ip().is_loopback() {
         return Err(Failure::usage(format!(
-            "{} is not on loopback, and tools speak plain text\n  hint: start a door on each machine",
+            "{} is not a loopback address, and build tools connect without TLS\n  \
+             hint: start a cache proxy on each machine instead",
             args.listen
         )));
     }
@@ -111,14 +118,15 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     };
     if let Some(tool) = tool {
         if std::io::stdout().is_terminal() {
-            eprintln!("for {}:", tool.place());
+            eprintln!("add these settings to {}:", tool.place());
         }
         return out::print(tool.lines(args.listen, &tokens[0])).map(|()| Ended::Success);
     }
     let farm = context::require(&args.farm)?;
     let may = may(&farm.coordinators, &args).await?;
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {
-        let hint = "hint: is another door there? --listen chooses another port";
+        let hint = "hint: another cache proxy may be running; choose a different port with \
+             --listen";
         Failure::usage(format!("cannot listen on {}: {error}\n  {hint}", args.listen))
     })?;
     let address = listener.local_addr()?;
@@ -140,15 +148,19 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
         String::new()
     };
     let names: Vec<&str> = TOOLS.iter().map(|tool| tool.name).collect();
-    eprintln!("the cache of `{}`: {may}", clean(&args.project));
+    eprintln!("cache of project `{}`: {may}", clean(&args.project));
     eprintln!(
-        "`stead door{listen}{trusted} --lines TOOL` prints what tells a tool of it:\n  {}",
+        "to configure a build tool, run `stead door{listen}{trusted} --lines TOOL`, where TOOL is \
+         one of:\n  {}",
         names.join(" ")
     );
     let end = async {
         signals.next().await;
         if timeout(Duration::ZERO, door.drained()).await.is_err() {
-            eprintln!("sending what tools have put; a second signal ends that");
+            eprintln!(
+                "uploading pending cache entries; send the signal again (Ctrl-C) to exit without \
+                 waiting"
+            );
         }
         tokio::select! {
             drained = timeout(DRAIN_MAX, door.drained()) => drained.is_ok(),
@@ -166,7 +178,7 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
         door.fared().map(|it| it.borrow().clone()).unwrap_or_default();
     let why =
         trouble.filter(|_| lost > 0).map(|why| format!(": {}", clean(&why))).unwrap_or_default();
-    eprintln!("{hits} found, {misses} not found, {kept} kept, {lost} not kept{why}");
+    eprintln!("cache hits: {hits}, misses: {misses}, stored: {kept}, not stored: {lost}{why}");
     Ok(if is_drained { Ended::Success } else { Ended::Interrupted })
 }
 
@@ -181,7 +193,7 @@ fn of_job(args: &Door) -> Option<(SocketAddr, String)> {
 pub fn lines_for(join_token: &str) -> String {
     let (address, token) = (ADDRESS.parse().expect("it is an address"), token_of(join_token));
     let lines = |it: &steading_cas::door::Tool| {
-        format!("\n# {}, in {}\n{}", it.name, it.place(), it.lines(address, &token))
+        format!("\n# {}: add to {}\n{}", it.name, it.place(), it.lines(address, &token))
     };
     TOOLS.iter().map(lines).collect()
 }
@@ -226,10 +238,15 @@ fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
     };
     let made = path.parent().filter(|_| !path.exists()).map_or(Ok(()), make);
     let secret = made.and_then(|()| std::fs::read(&path));
-    let secret =
-        secret.with_context(|| format!("cannot keep the door's secret in `{}`", path.display()))?;
+    let secret = secret.with_context(|| {
+        format!("cannot store the cache proxy's secret in `{}`", path.display())
+    })?;
     if secret.is_empty() {
-        return Err(Failure::usage(format!("`{}` is empty\n  hint: remove it", path.display())));
+        return Err(Failure::usage(format!(
+            "secret file `{}` is empty\n  \
+             hint: delete the file, and a new secret will be generated",
+            path.display()
+        )));
     }
     Ok(token_of(&format!("{project}\n{secret:?}")))
 }
@@ -259,22 +276,23 @@ async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, F
     };
     let project = match timeout(ANSWER_MAX, ask).await {
         Ok(Ok(project)) => project,
-        Ok(Err(status)) if !is_transient(&status) => return Err(failure("open the door", status)),
+        Ok(Err(status)) if !is_transient(&status) => {
+            return Err(failure("start the cache proxy", status));
+        }
         Ok(Err(_)) | Err(_) => {
-            return Ok("the farm does not answer; tools find nothing until it does");
+            return Ok("the farm is not responding; build tools get cache misses until it is \
+                 reachable");
         }
     };
     match (project.right() == v1::Right::Read, args.trusted) {
-        (false, false) => {
-            Ok("reads what trusted runs built, and keeps what you build for yourself")
-        }
+        (false, false) => Ok("reading from the trusted cache, writing to your personal cache"),
         (true, false) => {
-            Ok("reads what trusted runs built; to keep something takes the right `run`")
+            Ok("reading from the trusted cache; writing requires the `run` permission")
         }
-        (false, true) if project.vouch => Ok("reads and writes what trusted runs believe"),
+        (false, true) if project.vouch => Ok("reading from and writing to the trusted cache"),
         (_, true) => Err(Failure::usage(format!(
-            "`--trusted` is for those whose word on a ref counts\n  hint: who manages the project says \
-             `stead grant add NAME run --vouch --project {}`",
+            "`--trusted` requires the `vouch` permission\n  \
+             hint: ask a project manager to run `stead grant add NAME run --vouch --project {}`",
             clean(&args.project)
         ))),
     }
@@ -285,7 +303,7 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
         while fared.changed().await.is_ok() {
             let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
             tell_line!(
-                "warning: something was not fetched or kept, and builds go on: {}",
+                "warning: a cache download or upload failed (builds continue): {}",
                 clean(&why)
             );
             tokio::time::sleep(TOLD_EVERY).await;
@@ -327,7 +345,8 @@ fn lock(dir: &Path) -> Result<std::fs::File, Failure> {
     let locked = std::fs::create_dir_all(dir).and_then(|()| try_lock(&dir.join("LOCK"), 0o600));
     locked.with_context(|| format!("cannot use `{}`", dir.display()))?.ok_or_else(|| {
         Failure::usage(format!(
-            "another door has `{}`\n  hint: --data-dir chooses another",
+            "another cache proxy is using `{}`\n  \
+             hint: choose a different directory with --data-dir",
             dir.display()
         ))
     })
@@ -336,9 +355,11 @@ fn lock(dir: &Path) -> Result<std::fs::File, Failure> {
 fn store(dir: &Path, bytes_max: u64) -> Result<(std::fs::File, Store), Failure> {
     let lock = lock(dir)?;
     let store = Store::open(&dir.join("cas"), StoreOptions { bytes_max, durable: false });
-    Ok((lock, store.context("cannot open the door's store")?))
+    Ok((lock, store.context("cannot open the cache proxy's local cache")?))
 }
 
 fn no_home() -> Failure {
-    Failure::usage("there is no home for the door's token and store\n  hint: set HOME")
+    Failure::usage(
+        "cannot choose a directory for the cache proxy's token and local cache\n  hint: set HOME",
+    )
 }

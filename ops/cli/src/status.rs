@@ -46,7 +46,7 @@ const NAMES_MAX: usize = 5;
 pub struct Status {
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
@@ -58,8 +58,10 @@ pub struct Status {
 /// [`Failure`] where the farm does not answer.
 pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_named() {
-        let hint = "for this machine there are `stead runs` and `stead doctor`";
-        return Err(Failure::usage(format!("the state of `stead run` is no farm\n  hint: {hint}")));
+        let hint = "for local runs, use `stead runs` or `stead doctor`";
+        return Err(Failure::usage(format!(
+            "--data-dir selects the local state of `stead run`, not a farm\n  hint: {hint}"
+        )));
     }
     let reach = Reach::farm(&args.coordinated).await?;
     let arguments = reach.arguments.clone();
@@ -72,14 +74,17 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             // Runs are read from the object store. What is known of the farm is told without them, too.
             let look = tokio::time::timeout(LOOK_MAX, stuck(reach));
             let stuck = look.await.ok().and_then(Result::ok).unwrap_or_else(|| {
-                tell_line!("warning: the runs cannot be read, so that jobs which wait are not told");
+                tell_line!("warning: cannot read the runs, so stuck jobs are not reported");
                 Vec::new()
             });
             let mut others = crate::events::problems(reach).await;
             match tokio::time::timeout(LOOK_MAX, crate::promotion::problems(reach)).await {
                 // An older farm has none.
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
-                Err(_) => tell_line!("warning: the environments were not read in time, so that stuck rollouts are not told"),
+                Err(_) => tell_line!(
+                    "warning: timed out reading the environments, so stuck rollouts are not \
+                     reported"
+                ),
             }
             let bridges = bridge::if_any(&reach.coordinators).await?;
             Ok((group, agents, pools, stuck, bridges, others))
@@ -90,7 +95,8 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     let agents: Vec<_> = agents.into_iter().filter(|agent| is_meant(agent)).collect();
     let pools = pools.unwrap_or_default().pools;
     problems.extend(of_stuck(&stuck, &arguments));
-    problems.extend(bridge::problems(&bridges).map(|it| format!("{it}; see runbooks/bridge.md")));
+    problems
+        .extend(bridge::problems(&bridges).map(|it| format!("{it}; see ops/runbooks/bridge.md")));
     problems.extend(others);
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
@@ -108,13 +114,13 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
         out::prose(overview(&group, &agents))?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
             out::line(format!(
-                "pool `{}`: {ready} ready, {wanted} wanted, {max} at most",
+                "pool `{}`: {ready} ready, {wanted} desired, {max} max",
                 clean(name)
             ))?;
         }
         group.upgrade.iter().map(upgrade::describe).try_for_each(out::prose)?;
         match problems.is_empty() {
-            true => out::line("all is well")?,
+            true => out::line("no problems found")?,
             false => problems.iter().try_for_each(|problem| out::prose(format!("- {problem}")))?,
         }
     }
@@ -124,7 +130,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
 /// Whether the farm is there is the very question: that it is not is said sooner than by other verbs, which outlast a restart.
 async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     let (request, until) = (v1::GetClusterStatusRequest {}, Instant::now() + LEADERLESS_MAX);
-    let failed = |status| Err(failure("ask for the coordinators", status));
+    let failed = |status| Err(failure("get the cluster status", status));
     match reach.coordinators.call(DOWN_MAX, &request, ClusterClient::get_cluster_status).await {
         Ok(group) => Ok(group),
         Err(status) if nobody_listens(&status) => failed(status),
@@ -156,8 +162,7 @@ fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
 fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     let (members, (used, slots)) = (members(group), slots(agents));
     let leader = group.members.iter().find(|member| member.leader);
-    let leads =
-        leader.filter(|_| members > 1).map(|it| format!(", led by number {}", it.replica_id));
+    let leads = leader.filter(|_| members > 1).map(|it| format!(" (leader: {})", it.replica_id));
     let connected = || agents.iter().filter(|agent| agent.connected);
     let resting =
         [(State::Cordoned, "cordoned"), (State::Draining, "draining"), (State::Drained, "drained")];
@@ -169,7 +174,7 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
         true => format!("; last backup {} ago", duration(backup.age_ms)),
         false if backup.error.is_empty() => "; no backup yet".to_owned(),
-        false => "; no backup is known".to_owned(),
+        false => "; no known backup".to_owned(),
     });
     format!(
         "{}{}; {}{}, {used} of {} in use{backup}",
@@ -191,26 +196,28 @@ fn problems(
     let mut found = Vec::new();
     if group.held {
         found.push(
-            "the farm was restored, and begins no job before `stead cluster resume`".to_owned(),
+            "the farm is paused after a restore; run `stead cluster resume` to let jobs start"
+                .to_owned(),
         );
     }
     found.extend(group.projects_with_lost_secrets.iter().take(NAMES_MAX).map(|it| {
         let name = clean(it);
         format!(
-            "secrets of project `{name}` were sealed with a key that is lost, and fail the jobs that read them: \
-             set or remove those that `stead secret list --project {name}` names, also with `--environment`"
+            "project `{name}` has secrets whose encryption key is lost, so jobs that use them \
+             fail; find them with `stead secret list --project {name}` (also with \
+             `--environment`), then set them again or remove them"
         )
     }));
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
-            "the farm's time stands still, {} ahead of the leader's clock, and what waits at an environment may wait for it; \
-             see runbooks/certificate.md",
+            "the farm's time is frozen {} ahead of the leader's clock, which may delay deployments \
+             that wait at an environment; see ops/runbooks/certificate.md",
             duration(group.log_ahead_ms)
         ));
     }
     if !group.object_store_error.is_empty() {
         found.push(format!(
-            "the leader may take no runs, for {}; see runbooks/not-ready.md",
+            "the leader may be unable to accept runs: {}; see ops/runbooks/not-ready.md",
             clean(&group.object_store_error)
         ));
     }
@@ -219,12 +226,13 @@ fn problems(
     let is_there = |member: &v1::ClusterMember| answers(member) && !member.stopped;
     let (all, there) = (voters().count(), voters().filter(|member| is_there(member)).count());
     if all > 2 && there == all / 2 + 1 {
-        found.push("if one more coordinator is lost, nothing goes on".to_owned());
+        found.push("the farm will lose quorum if one more coordinator fails".to_owned());
     }
     // Who starts a second one expects it to go on without the first.
     if members().filter(|member| !member.removed).count() == 2 {
         found.push(
-            "two coordinators bear no loss, for one of two is no majority: `stead cluster add` says how a third one joins"
+            "a cluster of two coordinators cannot tolerate a failure; run `stead cluster add` to \
+             add a third"
                 .to_owned(),
         );
     }
@@ -237,17 +245,21 @@ fn problems(
             let (old, new) = (member.replica_id, new.replica_id);
             found.push(match is_there(member) {
                 true => format!(
-                    "{who} and {new} have one address: if both run, each needs its own --advertise"
+                    "{who} has the same address as coordinator {new}; if both are running, each \
+                     needs its own --advertise address"
                 ),
                 false => format!(
-                    "coordinator {new} stands where {old} was: `stead cluster remove {old}`, unless that runs with a wrong --advertise"
+                    "coordinator {new} has replaced coordinator {old}; run `stead cluster remove \
+                     {old}`, unless coordinator {old} is still running with a wrong --advertise \
+                     address"
                 ),
             });
             continue;
         }
         if member.stopped {
             found.push(format!(
-                "{who} stopped for good: let a new one join (`stead cluster add`), then `stead cluster remove {}`",
+                "{who} has stopped permanently; add a replacement with `stead cluster add`, then \
+                 run `stead cluster remove {}`",
                 member.replica_id
             ));
             continue;
@@ -255,44 +267,49 @@ fn problems(
         let disk = member.disk.filter(|disk| disk.room() != v1::disk::Room::Enough);
         if !answers(member) {
             let since = u64::try_from(member.silent_ms)
-                .map_or(String::new(), |ms| format!(" since {}", duration(ms)));
+                .map_or(String::new(), |ms| format!(" (last seen {} ago)", duration(ms)));
             let why = match disk {
-                Some(_) => "it had trouble with its disk; see runbooks/full-disk.md",
-                None => {
-                    "is its machine on, and are that address and its clock right? See runbooks/voter-missing.md"
-                }
+                Some(_) => "it last reported a disk problem; see ops/runbooks/full-disk.md",
+                None => "check its machine, address and clock; see ops/runbooks/voter-missing.md",
             };
-            found.push(format!("{who} does not answer{since}: {why}"));
+            found.push(format!("{who} is not responding{since}; {why}"));
             continue;
         }
         if let Some(disk) = disk {
             let what = match disk.room() {
                 v1::disk::Room::Unwritable => {
-                    "cannot write to its disk, and takes no runs while it leads: see its log, and"
+                    "cannot write to its disk and cannot accept runs as leader; check its log"
                         .to_owned()
                 }
                 _ => format!(
-                    "has {} MiB left on its disk, and takes no runs while it leads: make room; see",
+                    "has only {} MiB of free disk space and cannot accept runs as leader; free up \
+                     space",
                     disk.free_bytes >> 20
                 ),
             };
-            found.push(format!("{who} {what} runbooks/full-disk.md"));
+            found.push(format!("{who} {what}; see ops/runbooks/full-disk.md"));
         }
         // Where the leader cannot use it either, that is said above.
         if !member.object_store_error.is_empty() && group.object_store_error.is_empty() {
             let why = clean(&member.object_store_error);
-            found.push(format!("{who} should not lead, for {why}; see runbooks/not-ready.md"));
+            found.push(format!(
+                "{who} should not become the leader: {why}; see ops/runbooks/not-ready.md"
+            ));
         }
         let ahead_ms = member.clock_ahead_ms.unwrap_or_default().unsigned_abs();
         if ahead_ms > CLOCK_MS_MAX {
-            found.push(format!("{who}: its clock is off by {}: set it", duration(ahead_ms)));
+            found.push(format!(
+                "the clock of {who} is off by {}; synchronize the clock",
+                duration(ahead_ms)
+            ));
         }
     }
     found.extend(group.backup.as_ref().and_then(of_backups));
     if !group.collector_error.is_empty() && group.object_store_error.is_empty() {
         let why = clean(&group.collector_error);
         found.push(format!(
-            "the object store grows, for its last collection failed (at that time: {why}); `stead cache gc --delete` tries again"
+            "the object store keeps growing because the last garbage collection failed: {why}; \
+             retry with `stead cache gc --delete`"
         ));
     }
     found.extend(pools.into_iter().flat_map(pools::problems));
@@ -302,7 +319,10 @@ fn problems(
         };
         if agents.iter().filter(|it| is_held(it)).count() >= pool.max as usize {
             let name = clean(&pool.name);
-            found.push(format!("pool `{name}` is full of cordoned agents, and jobs wait: `stead agent uncordon NAME`"));
+            found.push(format!(
+                "jobs are waiting because pool `{name}` is full of cordoned agents; run `stead \
+                 agent uncordon NAME`"
+            ));
         }
     }
     // Pools may well be empty, and their agents come and go by themselves.
@@ -312,12 +332,14 @@ fn problems(
     if agents.is_empty() && pools.is_none() {
         found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
             Some(agent) => format!(
-                "all its agents have left: start `stead agent` again, as where `{}` ran. After a restore, a recovery or \
-                 30 days away it needs `--join` and a new token; one that still runs has to end first",
+                "all agents have left the farm; restart `stead agent`, for example on the machine \
+                 of `{}`. After a restore, a recovery or 30 days offline, stop the agent if it is \
+                 still running, and restart it with `--join` and a new token",
                 clean(&agent.name)
             ),
-            None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
-                ADDRESS is https://… it needs a token of `stead token create --role agent`"
+            None => "the farm has no agents; start one with `stead agent --coordinator ADDRESS \
+                 --data-dir DIR`. An https:// address also requires a join token from `stead token \
+                 create --role agent`"
                 .into(),
         });
     }
@@ -325,7 +347,8 @@ fn problems(
         && !agents.iter().any(|agent| agent.connected && agent.state() == State::Ready)
     {
         found.push(
-            "every agent is cordoned or drained, so that no job starts: `stead agent uncordon NAME`"
+            "no job can start because every agent is cordoned or drained; run `stead agent \
+             uncordon NAME`"
                 .to_owned(),
         );
     }
@@ -341,8 +364,9 @@ fn problems(
         };
         let names = away[..away.len().min(NAMES_MAX)].join(", ");
         found.push(format!(
-            "not connected: {names}{more}; start `stead agent` there again, unless `stead deny --list` \
-             has it. `stead agent remove NAME` forgets one that is gone for good, and its name with it"
+            "agents not connected: {names}{more}; restart `stead agent` on those machines, unless \
+             `stead deny --list` shows the agent. If an agent is gone permanently, run `stead \
+             agent remove NAME`; its name cannot be reused"
         ));
     }
     // One that is cordoned for it is seen to.
@@ -350,7 +374,7 @@ fn problems(
         .iter()
         .filter(|it| it.connected && (it.state() == State::Ready || !it.declines.is_empty()));
     let troubles = working.filter_map(|it| fleet::trouble(it));
-    found.extend(troubles.map(|it| format!("agent {it}; see runbooks/agent.md")));
+    found.extend(troubles.map(|it| format!("agent {it}; see ops/runbooks/agent.md")));
     found
 }
 
@@ -359,10 +383,10 @@ fn of_backups(backup: &v1::BackupStatus) -> Option<String> {
     let what = match (backup.overdue, backup.error.is_empty()) {
         (false, true) => return None,
         (false, false) => "the last backup failed".to_owned(),
-        (true, _) => format!("there was no backup for {}", duration(backup.age_ms)),
+        (true, _) => format!("no backup has succeeded for {}", duration(backup.age_ms)),
     };
     let why = if backup.error.is_empty() { "" } else { ": " };
-    Some(format!("{what}{why}{}; see runbooks/backup-old.md", clean(&backup.error)))
+    Some(format!("{what}{why}{}; see ops/runbooks/backup-old.md", clean(&backup.error)))
 }
 
 #[cfg(test)]
@@ -374,12 +398,15 @@ mod tests {
         for (overdue, error, want) in [
             (false, "", None),
             (false, "full", Some("the last backup failed: full; see")),
-            (true, "", Some("there was no backup for 3h00m; see")),
-            (true, "full", Some("there was no backup for 3h00m: full; see")),
+            (true, "", Some("no backup has succeeded for 3h00m; see")),
+            (true, "full", Some("no backup has succeeded for 3h00m: full; see")),
         ] {
             let error = error.to_owned();
             let backup = v1::BackupStatus { exists: true, age_ms: 3 * 3_600_000, overdue, error };
-            assert_eq!(of_backups(&backup), want.map(|it| format!("{it} runbooks/backup-old.md")));
+            assert_eq!(
+                of_backups(&backup),
+                want.map(|it| format!("{it} ops/runbooks/backup-old.md"))
+            );
         }
     }
 
@@ -420,24 +447,32 @@ mod tests {
         assert_eq!(
             problems(&group, &[&one, &two], None),
             [
-                "if one more coordinator is lost, nothing goes on",
-                "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on, and are that address and its clock right? See runbooks/voter-missing.md",
-                "not connected: two; start `stead agent` there again, unless `stead deny --list` \
-                 has it. `stead agent remove NAME` \
-                 forgets one that is gone for good, and its name with it",
+                "the farm will lose quorum if one more coordinator fails",
+                "coordinator 3 at https://c3:7 is not responding (last seen 1m30s ago); check its \
+                 machine, address and clock; see ops/runbooks/voter-missing.md",
+                "agents not connected: two; restart `stead agent` on those machines, unless `stead \
+                 deny --list` shows the agent. If an agent is gone permanently, run `stead agent \
+                 remove NAME`; its name cannot be reused",
             ]
         );
         let mut new = member(4, 5);
         new.endpoint = "https://c3:7".to_owned();
         group.members.push(new);
         let told = problems(&group, &[&one], None);
-        let wanted = "coordinator 4 stands where 3 was: `stead cluster remove 3`, unless that runs with a wrong --advertise".to_owned();
+        let wanted =
+            "coordinator 4 has replaced coordinator 3; run `stead cluster remove 3`, unless \
+             coordinator 3 is still running with a wrong --advertise address"
+                .to_owned();
         assert!(told.contains(&wanted), "{told:?}");
         let mut since = group.clone();
         (since.members[2].stopped, since.members[2].silent_ms) = (true, 5);
         assert_eq!(problems(&since, &[&one], None), told, "one that has just stopped for good");
         since.members[2].stopped = false;
-        assert!(problems(&since, &[&one], None).concat().contains("and 4 have one address"));
+        assert!(
+            problems(&since, &[&one], None)
+                .concat()
+                .contains("has the same address as coordinator 4")
+        );
         group.members.pop();
         let mut full = group.clone();
         full.members[2].disk.as_mut().unwrap().room = v1::disk::Room::Unwritable.into();
@@ -448,19 +483,23 @@ mod tests {
         assert_eq!(problems(&group, &[&one], None), [""; 0]);
         assert_eq!(
             overview(&group, &[&one]),
-            "3 coordinators, led by number 1; 1 agent, 1 of 4 slots in use"
+            "3 coordinators (leader: 1); 1 agent, 1 of 4 slots in use"
         );
         let ahead = v1::ClusterStatus { log_ahead_ms: 7_200_000, ..group.clone() };
-        assert!(problems(&ahead, &[&one], None).concat().contains("stands still, 2h00m ahead"));
+        assert!(problems(&ahead, &[&one], None).concat().contains("frozen 2h00m ahead"));
         let second = v1::ClusterMember { role: Role::Learner.into(), ..member(2, 5) };
         let pair = v1::ClusterStatus { members: vec![member(1, 0), second], ..Default::default() };
         assert!(
-            problems(&pair, &[&one], None).concat().starts_with("two coordinators bear no loss")
+            problems(&pair, &[&one], None)
+                .concat()
+                .starts_with("a cluster of two coordinators cannot tolerate")
         );
         let drained = v1::AgentInfo { state: State::Drained.into(), slots_used: 0, ..one.clone() };
         assert!(overview(&group, &[&one, &drained]).contains("2 agents (1 drained), 1 of 4 slots"));
         assert_eq!(problems(&group, &[], None).len(), 1);
-        for (state, want) in [(State::Leaving, "where `two` ran"), (State::Removed, "no agents")] {
+        for (state, want) in
+            [(State::Leaving, "the machine of `two`"), (State::Removed, "no agents")]
+        {
             let left = v1::AgentInfo { state: state.into(), ..two.clone() };
             assert!(problems(&group, &[&left], None).concat().contains(want), "{state:?}");
             assert_eq!(problems(&group, &[&one, &left], None), [""; 0]);

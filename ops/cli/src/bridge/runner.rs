@@ -25,16 +25,16 @@ pub(super) async fn upload(
     forge: Forge,
     file: &Path,
 ) -> Result<v1::ForgeRunner, Failure> {
-    let scratch = tempfile::tempdir().context("cannot make a temporary folder")?;
+    let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let (from, to) = (file.to_owned(), scratch.path().to_owned());
     let taken = blocking(move || take(forge, &from, &to)).await.map_err(anyhow::Error::from)?;
     let (local, root) = taken
-        .with_context(|| format!("cannot take `{}`", file.display()))
+        .with_context(|| format!("cannot use `{}` as a runner", file.display()))
         .map_err(Failure::Usage)?;
     let space = crate::projects::open(farm, project, None).await?;
     let blobs =
         Blobs::Tiered { local, remote: RemoteBlobs::new(farm.channel(), space.to_string()) };
-    blobs.upload_tree(&root).await.context("cannot bring the runner to the farm")?;
+    blobs.upload_tree(&root).await.context("cannot upload the runner to the farm")?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let version = name.trim_start_matches("actions-runner-").trim_end_matches(".tar.gz").to_owned();
     Ok(v1::ForgeRunner { root_digest: root.to_string(), version, since_ms: 0 })
@@ -50,7 +50,7 @@ fn take(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Dig
         fs::File::open(file)?.read_exact(&mut start)?;
         ensure!(
             [*b"\x7fE", *b"#!"].contains(&start),
-            "it is no program: want {forge}'s runner itself, unpacked"
+            "the file is not an executable; expected the unpacked {forge} runner binary"
         );
         fs::copy(file, files.join("runner"))?;
         fs::set_permissions(files.join("runner"), fs::Permissions::from_mode(0o755))?;
@@ -60,16 +60,16 @@ fn take(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Dig
             .arg(std::path::absolute(file)?)
             .current_dir(&files)
             .output();
-        let tar = tar.context("`tar` cannot be started")?;
+        let tar = tar.context("cannot run `tar`")?;
         ensure!(
             tar.status.success(),
-            "it is no archive: {}",
+            "cannot unpack the archive: {}",
             String::from_utf8_lossy(&tar.stderr).trim()
         );
     }
     ensure!(
         forge != Forge::GitHub || folder.join("bin/Runner.Listener").is_file(),
-        "it has no `bin/Runner.Listener`: want GitHub's `actions-runner-linux-….tar.gz`"
+        "`bin/Runner.Listener` is missing; expected GitHub's `actions-runner-linux-*.tar.gz`"
     );
     let store =
         Store::open(&scratch.join("cas"), StoreOptions { bytes_max: u64::MAX, durable: false })?;

@@ -12,22 +12,23 @@ use crate::{context, out};
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("entries").required(true)))]
 pub struct Forget {
-    /// Whose
+    /// Project whose cache entries to select
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     project: String,
-    /// The results of cached steps
+    /// Select the results of cached steps
     #[arg(long, group = "entries")]
     steps: bool,
-    /// What this tool put at doors. Bazel, BuildStream, moon, Pants and recc are `reapi`
+    /// Select the entries that this build tool stored through a cache proxy; use `reapi` for Bazel,
+    /// BuildStream, moon, Pants and recc
     #[arg(long, group = "entries", value_parser = ["ccache", "gradle", "nx", "reapi", "sccache", "turbo"])]
     tool: Option<String>,
-    /// The entries of `actions/cache` whose keys begin so
+    /// Select the `actions/cache` entries whose keys start with this prefix
     #[arg(long, group = "entries", value_name = "PREFIX")]
     key: Option<String>,
-    /// Do it
+    /// Remove the entries instead of only counting them
     #[arg(long)]
     delete: bool,
-    /// One JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -40,7 +41,7 @@ pub(super) async fn run(args: &Forget) -> Result<(), Failure> {
     let request =
         &v1::ForgetRequest { project: args.project.clone(), entries, delete: args.delete };
     let coordinators = context::require(&args.farm)?.coordinators;
-    let what = format!("forget entries of `{}`", args.project);
+    let what = format!("clear cache entries of project `{}`", args.project);
     let count = coordinators.ask(&what, request, CacheClient::forget).await?.entries;
     let entries = if count == 1 { "entry" } else { "entries" };
     let project = &args.project;
@@ -51,7 +52,8 @@ pub(super) async fn run(args: &Forget) -> Result<(), Failure> {
         }
         true => format!("{count} {entries} removed from `{project}`"),
         false => format!(
-            "{count} {entries} would go from `{project}` with --delete; nothing was changed"
+            "{count} {entries} would be removed from `{project}` with --delete; nothing was \
+             changed"
         ),
     })
 }

@@ -21,16 +21,20 @@ const PAGE_SIZE: u32 = 1_000;
 
 #[derive(Args, Debug)]
 pub struct Quarantine {
-    /// Its name; it need not be known any more. Alone: list once more what was made from it
+    /// Agent name; the agent does not have to be registered any more
+    ///
+    /// Without --since or --lift, list the affected jobs and artifacts of an agent that is already
+    /// quarantined.
     #[arg(long, value_name = "NAME")]
     agent: Option<String>,
-    /// So long ago (90m, 12h, 7d), or a time: 2026-11-21, "2026-11-21 06:31:27" in UTC, or as RFC 3339
+    /// Distrust everything written after this time: a duration ago (90m, 12h, 7d), a UTC time
+    /// (2026-11-21, "2026-11-21 06:31:27") or an RFC 3339 timestamp
     #[arg(long, value_name = "TIME", requires = "agent", value_parser = since_ms)]
     since: Option<u64>,
-    /// Believe it again
+    /// Lift the quarantine and trust the agent's cache entries again
     #[arg(long, requires = "agent", conflicts_with = "since")]
     lift: bool,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -67,25 +71,28 @@ pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
             out::line(serde_json::json!({ "agent": agent, "lifted": true }))
         }
         Some(agent) if args.lift => {
-            out::line(format_args!("`{}` is believed again", clean(&agent)))
+            out::line(format_args!("lifted the quarantine of agent `{}`", clean(&agent)))
         }
         Some(agent) => {
             let its = all.iter().find(|it| it.agent == agent).ok_or_else(|| {
                 Failure::usage(format!(
-                    "`{agent}` is not in quarantine: say --since when it is to be"
+                    "agent `{agent}` is not quarantined\n  \
+                     hint: pass --since TIME to quarantine the agent"
                 ))
             })?;
             if !args.json {
                 let (agent, since) = (clean(&agent), date(its.since_ms));
-                out::line(format_args!("what `{agent}` wrote since {since} UTC is no hit"))?;
+                out::line(format_args!(
+                    "ignoring cache entries that agent `{agent}` wrote since {since} UTC"
+                ))?;
                 tell_line!(
-                    "note: it still gets jobs and their secrets. If it is in other hands, `stead agent \
-                     remove {agent}`, and replace the secrets of the runs below"
+                    "note: the agent still receives jobs and their secrets; if it is compromised, \
+                     run `stead agent remove {agent}` and rotate the secrets of the runs below"
                 );
             }
             if fleet::all(&reach.coordinators).await?.0.iter().all(|it| it.name != agent) {
                 tell_line!(
-                    "warning: the farm knows no agent `{}`: `stead agents` lists them",
+                    "warning: no agent named `{}` is registered; `stead agents` lists the agents",
                     clean(&agent)
                 );
             }
@@ -102,7 +109,7 @@ fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {
     }
     let mut rows = vec![row(["AGENT", "SINCE", "BY", "AT"])];
     rows.extend(all.iter().map(|it| row([&it.agent, &date(it.since_ms), &it.by, &date(it.at_ms)])));
-    out::table(&rows, &[], "no agent is in quarantine")
+    out::table(&rows, &[], "no quarantined agents")
 }
 
 fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
@@ -115,11 +122,15 @@ fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
         });
     }
     out::line(format_args!(
-        "in doubt, of those that are kept: {}",
+        "{} may be affected (only retained runs were checked)",
         count(affected.len() as u64, "run")
     ))?;
     for Affected { run, jobs, artifacts } in affected {
-        out::line(format_args!("{} of {}", RunId::from_counter(run.run_id), clean(&run.project)))?;
+        out::line(format_args!(
+            "{} in project {}",
+            RunId::from_counter(run.run_id),
+            clean(&run.project)
+        ))?;
         for (job, why) in jobs {
             out::line(format_args!("  job {}: {}", clean(job), clean(why)))?;
         }
@@ -170,14 +181,14 @@ async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine)
     if job.steps_cached == 0 && !job.steps.iter().any(|step| step.cached) {
         return None;
     }
-    let unknown = || Some("had hits, and it is not known whose".to_owned());
+    let unknown = || Some("had cache hits from an unknown agent".to_owned());
     let Some(result) = reach.result(run, job).await else { return unknown() };
     let writer = format!("agent/{}", of.agent);
     let is_its = |step: &&StepResult| {
         step.hit.as_ref().is_some_and(|hit| hit.writer == writer && hit.written_ms >= of.since_ms)
     };
     match result.steps.iter().find(is_its) {
-        Some(step) => Some(format!("step `{}` took its result", step.name)),
+        Some(step) => Some(format!("step `{}` used a result cached by this agent", step.name)),
         // An agent of an earlier version does not say.
         None if result.steps.iter().any(|step| step.cached && step.hit.is_none()) => unknown(),
         None => None,

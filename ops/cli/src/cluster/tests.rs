@@ -6,11 +6,11 @@ fn the_group_is_a_table_for_people_and_an_object_for_programs() {
     assert_eq!(
         as_text(&status),
         "cluster c0ffee: 3 voters, feature level 1\n\
-         ID  ROLE     ENDPOINT            BEHIND  ANSWERED  CLOCK  DISK                     LEVEL\n\
-         1   voter    http://127.0.0.1:1  1       12ms ago  -3ms   nearly full, 3 MiB free  1\n\
-         2   leader   http://127.0.0.1:2  -       -         -      ok                       1\n\
-         3   removed  http://127.0.0.1:3  -       never     -      ?                        1\n\
-         4   voter    http://127.0.0.1:4  ?       never     ?      ?                        1\n"
+         ID  ROLE     ENDPOINT            BEHIND  LAST SEEN  CLOCK  DISK                     LEVEL\n\
+         1   voter    http://127.0.0.1:1  1       12ms ago   -3ms   nearly full, 3 MiB free  1\n\
+         2   leader   http://127.0.0.1:2  -       -          -      ok                       1\n\
+         3   removed  http://127.0.0.1:3  -       never      -      ?                        1\n\
+         4   voter    http://127.0.0.1:4  ?       never      ?      ?                        1\n"
     );
     let json: serde_json::Value = serde_json::from_str(&as_json(&status)).unwrap();
     assert_eq!(json["members"][1]["role"], "leader");
@@ -31,20 +31,27 @@ fn a_coordinator_that_was_replaced_at_its_place_is_shown_to_programs_only() {
     status.members[2].role = Role::Voter.into();
     let text = as_text(&status);
     assert_eq!(text.matches(&endpoint).count(), 2);
-    assert!(!text.contains("one endpoint"), "{text}");
+    assert!(!text.contains("same endpoint"), "{text}");
     status.members[2].removed = false;
     status.members[2].silent_ms = 60_000;
-    let said = "\nreplica 4 stands where 3 was: `stead cluster remove 3`\n";
+    let said = "\ncoordinator 4 has replaced coordinator 3; run `stead cluster remove 3`\n";
     assert!(as_text(&status).ends_with(said), "{}", as_text(&status));
     status.members[2].silent_ms = 0;
-    assert!(as_text(&status).ends_with("\nreplicas 3 and 4 have one endpoint: each needs a --data-dir and an address of its own\n"), "{}", as_text(&status));
+    assert!(
+        as_text(&status).ends_with(
+            "\ncoordinators 3 and 4 have the same endpoint; each needs its own --data-dir and \
+             address\n"
+        ),
+        "{}",
+        as_text(&status)
+    );
 }
 
 #[test]
 fn to_force_is_proposed_to_whoever_did_not_say_it() {
     let refused = || tonic::Status::failed_precondition("it is the only voter");
     assert_eq!(not_removed(refused(), true).to_string(), "it is the only voter");
-    assert!(not_removed(refused(), false).to_string().ends_with("or say --force"));
+    assert!(not_removed(refused(), false).to_string().ends_with("or pass --force"));
 }
 
 #[test]
@@ -66,7 +73,7 @@ fn the_line_to_join_over_mtls_has_a_token() {
         line_to_join(&group),
         "stead coordinator --data-dir DIR --listen https://HOST:PORT --object-store DIR|URL \
          --join https://c2:7000,https://c1:7000,https://c4:7000 --token TOKEN  \
-         # of `stead token create --role coordinator`"
+         # get TOKEN from `stead token create --role coordinator`"
     );
     group.backup = Some(Default::default());
     assert!(line_to_join(&group).contains("TOKEN --backup-store DIR|URL --recovery-key-file"));

@@ -58,7 +58,7 @@ impl Start {
     ///
     /// What the system says.
     pub fn start(&self, token: Option<&str>) -> anyhow::Result<Child> {
-        let failed = || format!("start {}", self.name);
+        let failed = || format!("cannot start {}", self.name);
         let log = open(&self.log).with_context(failed)?;
         let copy = tokio::fs::File::from_std(log.try_clone().with_context(failed)?);
         let mut command = Command::new(&self.program);
@@ -116,8 +116,8 @@ impl Child {
         };
         match tokio::time::timeout(LISTENING_MAX, read).await {
             Ok(Some(())) => Ok(addresses),
-            Ok(None) => bail!("{} ended before it listened", self.name),
-            Err(_) => bail!("{} does not listen", self.name),
+            Ok(None) => bail!("{} exited before it started listening", self.name),
+            Err(_) => bail!("timed out waiting for {} to start listening", self.name),
         }
     }
 

@@ -67,7 +67,7 @@ impl Entry {
         };
         let made = self.sockets.call(TOKEN_MAX, &request, IdentitiesClient::create_token);
         let made = made.await.map_err(|status| anyhow::anyhow!("{}", status.message()));
-        Ok(made.context("make a join token")?.token)
+        Ok(made.context("cannot create a join token")?.token)
     }
 
     /// The token that the part needs now; none where it is in, and its certificate is good.

@@ -59,24 +59,25 @@ const LOOK_PERIOD: Duration = Duration::from_millis(100);
 // A farm of several processes.
 #[derive(clap::Args, Debug)]
 pub struct Dev {
-    /// Coordinators; an odd number of them decides together
+    /// Number of coordinators; only an odd number of them vote
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u32).range(1..=7))]
     pub coordinators: u32,
-    /// Agents
+    /// Number of agents
     #[arg(long, value_name = "N", default_value_t = 2,
           value_parser = clap::value_parser!(u32).range(1..=64))]
     pub agents: u32,
-    /// Jobs that each agent runs at once [default: one per core]
+    /// Number of jobs that each agent runs concurrently [default: one per CPU core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
-    /// Where everything is kept; a farm that was there before goes on
+    /// Directory for the farm's data and logs; an existing farm in this directory is resumed
     #[arg(long, alias = "data-dir", value_name = "DIR", default_value = ".steading/dev")]
     pub dir: PathBuf,
-    /// Where the first coordinator serves the page, and takes hooks: 127.0.0.1:8080
+    /// Serve the web UI and receive webhooks on this address, such as 127.0.0.1:8080 (first
+    /// coordinator only)
     #[arg(long, value_name = "ADDRESS")]
     pub http: Option<std::net::SocketAddr>,
-    /// For each agent, as `stead agent` has them: -- --actions '*=https://github.com' --foreign also
+    /// Extra `stead agent` options for every agent, such as --actions '*=https://github.com'
     #[arg(last = true, value_name = "OPTIONS")]
     pub of_agents: Vec<String>,
 }
@@ -134,7 +135,7 @@ impl Farm {
         if nix::unistd::Uid::effective().is_root() {
             make_way(&dir)?;
         }
-        local::make_state(&dir).with_context(|| format!("make `{}`", dir.display()))?;
+        local::make_state(&dir).with_context(|| format!("cannot create `{}`", dir.display()))?;
         // Jobs that run as users of their own pass through it; the parts keep theirs private.
         let open = std::fs::Permissions::from_mode(DIR_MODE);
         std::fs::set_permissions(&dir, open)?;
@@ -142,7 +143,7 @@ impl Farm {
         let program = crate::host::program()?.remove(0);
         let addresses: BTreeMap<String, String> = match std::fs::read(dir.join(ADDRESSES)) {
             Ok(bytes) => serde_json::from_slice(&bytes)
-                .with_context(|| format!("read `{}`", dir.join(ADDRESSES).display()))?,
+                .with_context(|| format!("cannot read `{}`", dir.join(ADDRESSES).display()))?,
             Err(_) => BTreeMap::new(),
         };
         let farm = Self { dir, program, args, addresses, _lock: lock };
@@ -156,15 +157,16 @@ impl Farm {
         let known = self.addresses.len();
         if self.args.coordinators as usize <= known / 2 {
             return Err(Failure::usage(format!(
-                "the farm in `{dir}` has {known} coordinators, and {} of them cannot decide \
-                 anything\n  hint: say --coordinators {known}, or another --dir",
+                "the farm in `{dir}` has {known} coordinators, so starting only {} cannot reach \
+                 quorum\n  \
+                 hint: pass --coordinators {known}, or use another --dir",
                 self.args.coordinators
             )));
         }
         let socket = self.socket(self.args.coordinators);
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Err(Failure::usage(format!(
-                "`{}` is too long for the path of a socket\n  hint: say a shorter --dir",
+                "socket path `{}` is too long\n  hint: use a shorter --dir",
                 socket.display()
             )));
         }
@@ -187,7 +189,7 @@ impl Farm {
         for number in 1..=self.args.agents {
             let part = self.agent(number);
             let child = part.start().await?;
-            out::line(format_args!("{} runs{}", part.start.name, pid(&child)))?;
+            out::line(format_args!("{} started{}", part.start.name, pid(&child)))?;
             running.keep_agent(part, child);
         }
         Ok(())
@@ -202,10 +204,9 @@ impl Farm {
         let name = coordinator_name(number);
         let mut child = self.coordinator(number, founds).start().await?;
         // The second one is the admin socket, from which tokens come.
-        let at = child
-            .listening(2)
-            .await
-            .with_context(|| format!("see `{}`", self.log(&name).display()))?;
+        let at = child.listening(2).await.with_context(|| {
+            format!("cannot start a coordinator (see `{}`)", self.log(&name).display())
+        })?;
         if let Some(address) = at.into_iter().next() {
             out::line(format_args!("{name} listens on {address}{}", pid(&child)))?;
             self.addresses.insert(name, address);
@@ -310,12 +311,14 @@ impl Farm {
                     if voters >= wanted as usize && !joint {
                         return Ok(());
                     }
-                    tonic::Status::unavailable(format!("{voters} of {wanted} coordinators vote"))
+                    tonic::Status::unavailable(format!(
+                        "only {voters} of {wanted} coordinators have become voters"
+                    ))
                 }
                 Err(status) => status,
             };
             if Instant::now() > deadline {
-                return Err(failure("make the coordinators one group", status));
+                return Err(failure("form the cluster", status));
             }
             tokio::time::sleep(LOOK_PERIOD).await;
         }
@@ -325,19 +328,23 @@ impl Farm {
     fn tell(&self) -> Result<(), Failure> {
         let context = quoted_path(&self.context());
         out::prose(format!(
-            "{} and {} run in {}; ctrl-c stops them, and who is killed starts again",
+            "{} and {} are running in {}; killed processes restart automatically; press Ctrl-C to \
+             stop the farm",
             count(u64::from(self.args.coordinators), "coordinator"),
             count(u64::from(self.args.agents), "agent"),
             self.dir.display()
         ))?;
         if !self.args.of_agents.iter().any(|it| it.starts_with("--actions")) {
             out::prose(
-                "for jobs that use actions, start it with `-- --actions '*=https://github.com'`",
+                "to run jobs that use third-party actions, restart with `-- --actions \
+                 '*=https://github.com'`",
             )?;
         }
         let name = context::CONTEXT;
-        out::line(format_args!("all commands ask this farm after `export {name}={context}`"))?;
-        out::line("in a folder with a pipeline, submit it with")?;
+        out::line(format_args!(
+            "to use this farm for all commands, run `export {name}={context}`"
+        ))?;
+        out::line("to submit a workflow, run this command in its repository:")?;
         out::line(format_args!("stead submit --wait --context {context}"))
     }
 }
@@ -346,12 +353,13 @@ impl Farm {
 /// where this is root, agents run jobs as users of their own.
 fn make_way(dir: &Path) -> Result<(), Failure> {
     let Some(above) = dir.parent() else { return Ok(()) };
-    let failed = || format!("make the folders above `{}`", dir.display());
+    let failed = || format!("cannot create the parent directories of `{}`", dir.display());
     let closed = steading_agent::closed_to_others(above).with_context(failed)?;
     if let Some(first) = closed.first() {
         return Err(Failure::usage(format!(
-            "jobs run as users of their own, and `{}` does not let them pass to `{}`\n  \
-             hint: say `{}`, or another --dir",
+            "jobs run as separate users, and the permissions of `{}` prevent those users from \
+             reaching `{}`\n  \
+             hint: run `{}`, or use another --dir",
             first.display(),
             dir.display(),
             steading_agent::command_to_open(&closed)

@@ -93,7 +93,7 @@ impl Part {
     /// No token is to be had, or the system refuses.
     pub async fn start(&self) -> anyhow::Result<Child> {
         let token = self.entry.token_for(&self.admission).await;
-        let token = token.with_context(|| format!("let {} in", self.start.name))?;
+        let token = token.with_context(|| format!("cannot add {} to the farm", self.start.name))?;
         self.start.start(token.as_deref())
     }
 }
@@ -114,7 +114,7 @@ async fn keep_user(
         }
         if let Err(error) = entry.admit_user(&at, identity.dir()).await {
             // Nobody reads any more: fine.
-            let _ = say.try_send(format!("your certificate was not renewed: {error:#}"));
+            let _ = say.try_send(format!("cannot renew your certificate: {error:#}"));
         }
     }
 }
@@ -136,16 +136,18 @@ async fn keep(
         tokio::select! {
             () = stop.cancelled() => {
                 if !child.stop(patience).await {
-                    say(format!("{name} did not stop, and was killed"));
+                    say(format!("{name} did not stop in time and was killed"));
                 }
                 return;
             }
             ended = child.ended() => {
                 let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-                say(format!("{name} ended ({how}), and starts again; see `{}`", part.start.log.display()));
+                let log = part.start.log.display();
+                say(format!("{name} exited ({how}) and will be restarted; see `{log}`"));
             }
             () = certificate_over(&part.admission) => {
-                say(format!("{name}'s certificate has expired, and it starts again for a new one"));
+                say(format!("the certificate of {name} has expired; restarting {name} to get a new \
+                     one"));
                 child.stop(patience).await;
             }
         }
@@ -161,10 +163,10 @@ async fn keep(
             match started {
                 None => return,
                 Some(Ok(child)) => break child,
-                Some(Err(error)) => say(format!("{name} does not start: {error:#}")),
+                Some(Err(error)) => say(format!("cannot restart {name}: {error:#}")),
             }
         };
-        say(format!("{name} runs again{}", pid(&child)));
+        say(format!("{name} restarted{}", pid(&child)));
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::args::{Coordinated, Of};
+use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Forge {
@@ -12,53 +13,71 @@ pub struct Forge {
     pub verb: ForgeVerb,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ForgeVerb {
-    /// Say where a forge is, and who the farm is there. Said again it changes what is named, as the token
+    /// Connect a forge (a GitHub, Gitea or Forgejo server), or update its settings
+    ///
+    /// When you update a forge, options that you omit keep their values.
+    #[command(after_help = examples![
+        "stead forge add github --kind github --token-file token.txt",
+        "stead forge add home --kind gitea --url https://git.example.com \\",
+        "    --token-file token.txt",
+        "# Replace the token",
+        "stead forge add home --token-file new-token.txt",
+    ])]
     Add {
-        /// What it is called here
+        /// Name for the forge, used in `--repository FORGE:OWNER/NAME`
         name: String,
-        /// Which program it is
+        /// Type of forge
         #[arg(long, value_parser = ["github", "forgejo", "gitea"])]
         kind: Option<String>,
-        /// Its address, as a browser has it [default for github: https://github.com]
+        /// Web URL of the forge [default for github: https://github.com]
         #[arg(long)]
         url: Option<String>,
-        /// A file with a token that reads the repositories and writes their statuses and hooks; `-` for standard input
+        /// File with an access token that can read repositories and write commit statuses and
+        /// webhooks; `-` reads stdin
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
-        /// The user that workflows push as: what it does starts nothing; '' for none
+        /// Forge user that workflows push as; this user's events start no runs. Pass '' to clear
         #[arg(long, value_name = "USER")]
         bot: Option<String>,
     },
-    /// List them with their repositories, and what keeps failing
+    /// List forges with their repositories and recurring errors
+    #[command(after_help = examples!["stead forge list"])]
     List,
-    /// Remove one that no project has a repository at
-    Remove { name: String },
+    /// Remove a forge and its token; no project may have a repository on the forge
+    #[command(after_help = examples!["stead forge remove home"])]
+    Remove {
+        /// Forge name
+        name: String,
+    },
 }
 
 // How repositories at a forge are heard.
 #[derive(Args, Debug)]
 pub struct Connection {
-    /// Of FORGE:OWNER/NAME: how often the forge is asked what no hook told [default: 10m; without a hook 1m]
+    /// How often to poll a FORGE:OWNER/NAME repository for events that no webhook delivered
+    /// [default: 10m, or 1m without a webhook]
     #[arg(long, value_name = "DURATION")]
     pub poll: Option<String>,
-    /// Of FORGE:OWNER/NAME: make no hook, for the forge cannot reach the farm
+    /// Do not create a webhook for a FORGE:OWNER/NAME repository; use this if the forge cannot
+    /// reach the farm
     #[arg(long)]
     pub no_hook: bool,
-    /// Of FORGE:OWNER/NAME: a file with a token of the project's own, in place of the forge's
+    /// File with an access token to use for a FORGE:OWNER/NAME repository instead of the forge's
+    /// token; `-` reads stdin
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
 pub struct Events {
-    /// How many at most
+    /// Maximum number of events to list
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub limit: u32,
     #[command(flatten)]
@@ -67,15 +86,15 @@ pub struct Events {
 
 #[derive(Args, Debug)]
 pub struct Dispatch {
-    /// The workflow's file, or its name alone; it says `on: workflow_dispatch`
+    /// File or name of the workflow, which must have `on: workflow_dispatch`
     pub file: String,
-    /// A branch or a tag [default: the default branch]
+    /// Branch or tag to run the workflow on [default: the default branch]
     #[arg(long = "ref", value_name = "REF")]
     pub git_ref: Option<String>,
-    /// Where the project has several
+    /// Repository that contains the workflow; required if the project has several
     #[arg(long, value_name = "OWNER/NAME")]
     pub repository: Option<String>,
-    /// One of its inputs
+    /// Workflow input (repeatable)
     #[arg(long = "input", short, value_name = "KEY=VALUE")]
     pub inputs: Vec<String>,
     #[command(flatten)]
@@ -92,25 +111,45 @@ pub struct Notify {
 
 #[derive(Debug, Subcommand)]
 pub enum NotifyVerb {
-    /// Have an address hear of the project's runs, and print the secret that signs for it. Said again it replaces that one
+    /// Create or replace a notification webhook, and print its signing secret
+    #[command(after_help = examples![
+        "# Post failures and recoveries on `main` to Slack",
+        "stead notify add chat https://hooks.slack.com/services/T0/B0/XXXX \\",
+        "    --project web --ref main --body '{\"text\": \"{{text}}\"}'",
+        "# Read a secret URL from stdin",
+        "stead notify add pager - --project web --on failure,alarm < url.txt",
+    ])]
     Add {
-        /// What it is called here
+        /// Name for the webhook
         name: String,
-        /// `-` for standard input, where the address is a secret
+        /// URL to send notifications to; `-` reads stdin, for a URL that contains a secret
         url: String,
-        /// Of which ends; a recovery is a success after a failure of the same workflow and ref. Of environments: requests for
-        /// `approval`, how a `rollout` ended, and as `alarm` emergencies, what is stuck, new rules and new names of persons
+        /// Events to send notifications for, comma-separated
+        ///
+        /// `failure`, `success` and `cancelled` are run results. `recovery` is a successful run
+        /// after a failed run of the same workflow and ref.
+        ///
+        /// The other events come from environments. `approval` is a request that needs approval,
+        /// and `rollout` is the result of a rollout. `alarm` covers emergency approvals, rollbacks,
+        /// stuck rollouts, rule changes and new identities of approvers.
         #[arg(long, value_delimiter = ',', default_value = "failure,recovery,approval,alarm", value_parser = ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"])]
         on: Vec<String>,
-        /// Only runs of these branches or full refs, with `*` [default: of all]
+        /// Only notify about runs on these branches or full refs; `*` is a wildcard [default: all
+        /// refs]
         #[arg(long = "ref", value_name = "REF", value_delimiter = ',')]
         refs: Vec<String>,
-        /// What to send instead of the usual body: JSON with {{text}}, {{url}}, {{end}} and their like in its strings
+        /// JSON template to send instead of the default body; its strings can contain placeholders
+        /// such as {{text}}, {{url}} and {{end}}
         #[arg(long, value_name = "JSON")]
         body: Option<String>,
     },
-    /// List them, with their last deliveries
+    /// List notification webhooks with their latest deliveries
+    #[command(after_help = examples!["stead notify list --project web"])]
     List,
-    /// Remove one, with what waits for it
-    Remove { name: String },
+    /// Remove a notification webhook and discard its pending deliveries
+    #[command(after_help = examples!["stead notify remove chat --project web"])]
+    Remove {
+        /// Webhook name
+        name: String,
+    },
 }

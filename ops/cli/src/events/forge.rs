@@ -34,31 +34,31 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
             let user = if it.user.is_empty() {
                 String::new()
             } else {
-                format!(", where the farm is `{}`", clean(&it.user))
+                format!(", authenticated as `{}`", clean(&it.user))
             };
             let next = if it.repositories.is_empty() {
                 format!("\nnext: stead project add NAME --repository {}:OWNER/NAME", it.name)
             } else {
                 String::new()
             };
-            let said = format!("forge `{}` is {}{user}{next}\n", it.name, it.url);
+            let said = format!("forge `{}` is connected to {}{user}{next}\n", it.name, it.url);
             (vec![it], said)
         }
         ForgeVerb::Remove { name } => {
             let request = v1::RemoveForgeRequest { name };
             let it = farm.ask("remove the forge", &request, EventsClient::remove_forge).await?;
-            (vec![it], format!("forge `{}` is removed, with its token\n", request.name))
+            (vec![it], format!("removed forge `{}` and its token\n", request.name))
         }
         ForgeVerb::List => {
             let request = v1::ListForgesRequest {};
             let all =
                 farm.ask("list the forges", &request, EventsClient::list_forges).await?.forges;
-            let mut rows = vec![row(["FORGE", "KIND", "ADDRESS", "REPOSITORIES"])];
+            let mut rows = vec![row(["FORGE", "KIND", "URL", "REPOSITORIES"])];
             rows.extend(
                 all.iter().map(|it| row([&it.name, &it.kind, &it.url, &it.repositories.join(",")])),
             );
             let mut said = if all.is_empty() {
-                "no forges yet: `stead forge add --help`\n".to_owned()
+                "no forges yet; see `stead forge add --help`\n".to_owned()
             } else {
                 table_sparing(&rows, &["KIND"])
             };
@@ -81,7 +81,7 @@ pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
     let request = v1::ListForgesRequest {};
     let all = farm.coordinators.call(FIRST_ANSWER_MAX, &request, EventsClient::list_forges);
     let problems = all.await.unwrap_or_default().forges.into_iter().flat_map(|it| it.problems);
-    problems.map(|it| format!("{}; see runbooks/checks.md", clean(&it))).collect()
+    problems.map(|it| format!("{}; see ops/runbooks/checks.md", clean(&it))).collect()
 }
 
 /// Has the events of `FORGE:OWNER/NAME` start the project's runs, and waits until its default branch was read.
@@ -103,13 +103,15 @@ pub(crate) async fn connect(
     let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;
     if !added.hook_problem.is_empty() && added.hook_secret.is_empty() {
         tell_line!(
-            "warning: the hook was not made: {}\n  hint: say this again later; until then the repository is polled",
+            "warning: cannot create the webhook: {}\n  \
+             hint: run this command again later; until then, the farm polls the repository",
             clean(&added.hook_problem)
         );
     } else if !added.hook_problem.is_empty() {
         eprintln!(
-            "warning: the hook was not made: {}\n  hint: give the token that right and say this again, or make it by hand for pushes, \
-             pull requests and releases:\n  address {}\n  secret  {}",
+            "warning: cannot create the webhook: {}\n  \
+             hint: allow the token to manage webhooks and run this command again, or create a \
+             webhook for pushes, pull requests and releases manually:\n  URL     {}\n  secret  {}",
             clean(&added.hook_problem),
             added.hook_url,
             added.hook_secret
@@ -148,7 +150,10 @@ pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<boo
     texts(false).try_for_each(|text| out::line(format_args!("ok       {}", clean(&text))))?;
     texts(true).try_for_each(|text| out::line(format_args!("MISSING  {}", clean(&text))))?;
     if is_well {
-        out::line("nothing is missing: the next push gets its check, and `stead web` shows it")?;
+        out::line(
+            "setup is complete: the next push will get a commit status, and you can follow its run \
+             with `stead web`",
+        )?;
     }
     Ok(is_well)
 }
@@ -160,10 +165,9 @@ fn token(file: &Path) -> Result<String, Failure> {
     } else {
         std::fs::read_to_string(file)
     };
-    let text =
-        text.context("cannot read the file that `--token-file` names").map_err(Failure::Usage)?;
+    let text = text.context("cannot read the `--token-file` file").map_err(Failure::Usage)?;
     if text.trim().is_empty() {
-        Err(Failure::usage("the file that `--token-file` names is empty"))
+        Err(Failure::usage("the `--token-file` file is empty"))
     } else {
         Ok(text)
     }

@@ -52,10 +52,10 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
         let git_ref = it.r#ref.trim_start_matches("refs/").trim_start_matches("heads/");
         let by = if it.actor.is_empty() { &it.cause } else { &it.actor };
         let commit = it.commit.get(..8).unwrap_or_default();
-        let kind = if it.kind.is_empty() { "(read)" } else { &it.kind };
+        let kind = if it.kind.is_empty() { "(sync)" } else { &it.kind };
         rows.push(row([
             &it.number.to_string(),
-            state(it),
+            state_text(it),
             kind,
             git_ref,
             commit,
@@ -68,7 +68,7 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
             let approve =
                 offered::command(&format!("stead approve {} --project {}", it.number, of.project));
             notes.push(format!(
-                "- event {}: read {}, then `{approve}`",
+                "- event {}: review {}, then run `{approve}`",
                 it.number,
                 clean(&it.link)
             ));
@@ -76,7 +76,10 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
     }
     match (of.json, events.is_empty()) {
         (true, _) => Ok(()),
-        (false, true) => out::prose(format!("no events yet: `stead project check {}`", of.project)),
+        (false, true) => out::prose(format!(
+            "no events yet; check the setup with `stead project check {}`",
+            of.project
+        )),
         (false, false) => {
             out::print(table_sparing(&rows, &["AT (UTC)", "BY"]))?;
             notes.into_iter().try_for_each(out::line)
@@ -129,7 +132,8 @@ async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Fa
         Ok(event) => event?,
         Err(_) => {
             tell_line!(
-                "event {number} waits, and goes on also if this is ended: `{}` says why",
+                "event {number} is still pending, and continues even if you interrupt this \
+                 command; `{}` shows why",
                 list()
             );
             waited.await?
@@ -145,7 +149,7 @@ async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Fa
             event.run_ids.iter().try_for_each(|run| out::line(format_args!("run-{run}")))?
         }
         State::Failed => (),
-        _ => eprintln!("event {} goes on: `{}`", event.number, list()),
+        _ => eprintln!("event {} is still in progress; check it with `{}`", event.number, list()),
     }
     Ok(event)
 }
@@ -175,6 +179,16 @@ fn state(event: &v1::Event) -> &'static str {
         State::Imports => "imports",
         State::Done => "done",
         State::Failed => "failed",
+    }
+}
+
+/// The state as the table shows it; [`state`] is the JSON value.
+fn state_text(event: &v1::Event) -> &'static str {
+    match event.state() {
+        State::Asks => "needs approval",
+        State::Waits | State::Unspecified => "waiting",
+        State::Imports => "fetching",
+        State::Done | State::Failed => state(event),
     }
 }
 

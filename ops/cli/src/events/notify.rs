@@ -21,19 +21,20 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
         NotifyVerb::Add { name, url, on, refs, body } => {
             let url = if url == "-" { std::io::read_to_string(std::io::stdin())? } else { url };
             if url.trim().is_empty() {
-                return Err(Failure::usage("the address is empty"));
+                return Err(Failure::usage("the webhook URL is empty"));
             }
             v1::SetWebhookRequest { project, name, url, on, refs, body: body.unwrap_or_default() }
         }
     };
-    let secret = farm.ask("set the webhook", &request, EventsClient::set_webhook).await?.secret;
+    let secret = farm.ask("update the webhook", &request, EventsClient::set_webhook).await?.secret;
     match (of.json, secret.is_empty()) {
         (true, true) => out::line(json!({"name": request.name, "secret": "", "removed": true})),
         (true, false) => out::line(json!({"name": request.name, "secret": secret})),
-        (false, true) => out::line(format_args!("webhook `{}` is removed", request.name)),
+        (false, true) => out::line(format_args!("removed webhook `{}`", request.name)),
         (false, false) => {
             eprintln!(
-                "`{}` hears of each {}. Who checks signatures (Standard Webhooks) needs this secret:",
+                "webhook `{}` will be notified on: {}\nuse this secret to verify its signatures \
+                 (Standard Webhooks):",
                 request.name,
                 request.on.join(", ")
             );
@@ -45,14 +46,14 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
 async fn list(farm: &Reach, project: String, as_json: bool) -> Result<(), Failure> {
     let request = v1::ListWorkflowsRequest { project };
     let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
-    let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST"])];
+    let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST DELIVERY"])];
     // What is of the audit trail has none.
     let run = |id: u64| (id > 0).then(|| format!("run-{id}"));
     for it in &all {
         let last = it.deliveries.iter().find(|it| it.state != "waits").map(|it| {
             format!(
                 "{} {} ({})",
-                run(it.run_id).as_deref().unwrap_or("record"),
+                run(it.run_id).as_deref().unwrap_or("audit event"),
                 it.state,
                 it.answer
             )
@@ -74,7 +75,7 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<(), Failur
         }
     }
     if !as_json {
-        out::table(&rows, &["REFS", "ON"], "no webhooks yet: `stead notify add --help`")?;
+        out::table(&rows, &["REFS", "ON"], "no webhooks yet; see `stead notify add --help`")?;
         all.iter()
             .filter(|it| !it.problem.is_empty())
             .try_for_each(|it| out::line(format_args!("- {}: {}", it.name, clean(&it.problem))))?;

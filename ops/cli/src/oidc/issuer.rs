@@ -15,6 +15,7 @@ use crate::args::Farm;
 use crate::connect::in_doubt;
 use crate::exit::Failure;
 use crate::text::{self, clean, row};
+use crate::verbs::examples;
 use crate::{curl, given, out, pairs};
 
 #[derive(Args, Debug)]
@@ -23,53 +24,70 @@ pub struct Issuer {
     verb: Verb,
     #[command(flatten)]
     farm: Farm,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Let tokens with these claims stand for a client; replaces what had the name
+    /// Let OIDC tokens with the given claims authenticate as a client
+    ///
+    /// An existing issuer with the same name is replaced.
+    #[command(after_help = examples![
+        "# Let the GitHub Actions jobs of one repository authenticate as `web-ci`",
+        "stead issuer add web-ci --url https://token.actions.githubusercontent.com \\",
+        "    --claim repository_id=123456",
+    ])]
     Add(Add),
-    /// List them, and what their holders know the farm by
+    /// List the issuers, and the STEADING_PIN value that identifies the farm to their jobs
+    #[command(after_help = examples!["stead issuer list"])]
     List,
-    /// Take the keys that a system signs with now, for all that have its URL
+    /// Update the signing keys of all issuers that have the given URL
+    #[command(after_help = examples![
+        "stead issuer refresh https://token.actions.githubusercontent.com",
+    ])]
     Refresh {
-        /// As it was added
+        /// Issuer URL, as passed to `stead issuer add --url`
         url: String,
-        /// A file with them (JWKS) [default: fetched from the URL, by curl]
+        /// JWKS file with the signing keys [default: fetched from the issuer URL with curl]
         #[arg(long, value_name = "FILE")]
         keys: Option<PathBuf>,
     },
-    /// Let nobody in by it any more. Who is in stays for some minutes: `stead deny --force client/NAME` ends that
+    /// Remove an issuer, so that its tokens are no longer accepted
+    ///
+    /// Clients that have already authenticated keep their access for up to 15 minutes. To revoke it
+    /// immediately, run `stead deny --force client/NAME`.
+    #[command(after_help = examples!["stead issuer remove web-ci"])]
     Remove {
-        /// As it was added
+        /// Issuer name
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 struct Add {
-    /// What it is called here
+    /// Name for the issuer
     name: String,
-    /// What its tokens have as `iss`, such as https://token.actions.githubusercontent.com
+    /// Value of the tokens' `iss` claim, such as https://token.actions.githubusercontent.com
     #[arg(long, value_name = "URL")]
     url: String,
-    /// What they must say, exactly; may be given several times. One at least tells your jobs from
-    /// everybody else's, as `repository_id`, `project_id` and `sub` do
+    /// Claim that a token must match exactly (repeatable)
+    ///
+    /// At least one claim must distinguish your jobs from those of other users of the CI system,
+    /// such as `repository_id`, `project_id` or `sub`.
     #[arg(long = "claim", value_name = "KEY=VALUE", required = true)]
     claims: Vec<String>,
-    /// The client that they stand for, as grants name it [default: NAME]
+    /// Client name that the tokens authenticate as, used in grants [default: the issuer's name]
     #[arg(long, value_name = "NAME")]
     client: Option<String>,
-    /// What they have as `aud` [default: `steading:` and the farm's pin]
+    /// Required value of the `aud` claim [default: `steading:` followed by the farm's pin]
     #[arg(long, value_name = "TEXT")]
     audience: Option<String>,
-    /// A file with the keys that sign them (JWKS) [default: fetched from the URL, by curl]
+    /// JWKS file with the signing keys [default: fetched from the issuer URL with curl]
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
-    /// For how long one lets in, 15m at most
+    /// How long access lasts after authenticating with a token; at most 15m
     #[arg(long, value_name = "DURATION", default_value = "15m")]
     ttl: String,
 }
@@ -90,16 +108,16 @@ pub(crate) async fn run(Issuer { verb, farm, json }: Issuer) -> Result<(), Failu
             let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
             let request = v1::SetIssuerKeysRequest { url: url.clone(), jwks };
             let all =
-                ask(&farm, "set the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
+                ask(&farm, "update the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
             let ids = all.into_values().find(|it| it.url == url).unwrap_or_default().key_ids;
-            let said = format!("{url} has {}", text::count(ids.len() as u64, "key"));
+            let said = format!("{url} now has {}", text::count(ids.len() as u64, "key"));
             out::answer(json, json!({ "url": url, "key_ids": ids }), said)
         }
         Verb::Remove { name } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
             removed.map_err(|status| in_doubt("remove the issuer", status, "stead issuer list"))?;
-            out::done(json, &name, "removed", format!("{name} lets nobody in any more"))
+            out::done(json, &name, "removed", format!("removed issuer {name}"))
         }
     }
 }
@@ -107,7 +125,9 @@ pub(crate) async fn run(Issuer { verb, farm, json }: Issuer) -> Result<(), Failu
 async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
     let claims = pairs::read("claim", &args.claims)?;
     if claims.len() < args.claims.len() {
-        return Err(Failure::usage("a claim has one value\n  hint: add an issuer for each"));
+        return Err(Failure::usage(
+            "the same claim is given more than once\n  hint: add a separate issuer for each value",
+        ));
     }
     let ttl_ms = given::duration_ms(&args.ttl, 0, "90s or 5m")?;
     let jwks = jwks(&args.url, args.keys.as_deref()).await.map_err(Failure::Usage)?;
@@ -128,7 +148,10 @@ async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
         return list(all, json);
     }
     let pin = all.pin;
-    eprintln!("such tokens stand for `{stands_for}`. Jobs say this, and STEADING_COORDINATOR:");
+    eprintln!(
+        "matching tokens now authenticate as `{stands_for}`; in the CI jobs, set \
+         STEADING_COORDINATOR and:"
+    );
     out::line(format_args!("STEADING_PIN={}", clean(&pin)))?;
     if !audience.is_empty() && pin.parse().map(audience_of).as_ref() != Ok(&audience) {
         out::line(format_args!("STEADING_AUDIENCE={audience}"))?;
@@ -151,7 +174,7 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
     }
     let all = match rows.len() {
         _ if json => return Ok(()),
-        1 => "no issuers yet: see `stead issuer add --help`\n".to_owned(),
+        1 => "no issuers yet; see `stead issuer add --help`\n".to_owned(),
         _ => text::table(&rows),
     };
     out::line(format_args!("{all}STEADING_PIN={}", clean(&pin)))
@@ -167,11 +190,13 @@ async fn jwks(url: &str, file: Option<&Path>) -> anyhow::Result<String> {
         let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
         let configuration: Value = serde_json::from_str(&curl::get(&at, None).await?)?;
         let issuer = &configuration["issuer"];
-        ensure!(issuer == url, "its tokens have {issuer} as `iss`: say that");
-        let keys = configuration["jwks_uri"].as_str().context("it names no `jwks_uri`")?;
+        ensure!(issuer == url, "the server reports its issuer as {issuer}; use exactly that URL");
+        let keys = configuration["jwks_uri"]
+            .as_str()
+            .context("the OpenID configuration has no `jwks_uri`")?;
         curl::get(keys, None).await
     };
-    fetch
-        .await
-        .with_context(|| format!("cannot fetch the keys of `{url}` (--keys FILE takes a file)"))
+    fetch.await.with_context(|| {
+        format!("cannot fetch the keys of `{url}` (pass --keys FILE to read them from a file)")
+    })
 }

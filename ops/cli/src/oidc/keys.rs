@@ -15,6 +15,7 @@ use crate::exit::Failure;
 use crate::out;
 use crate::out::tell_line;
 use crate::text::{self, clean, row};
+use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Keys {
@@ -22,35 +23,55 @@ pub struct Keys {
     verb: Verb,
     #[command(flatten)]
     farm: Farm,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Write what has to be served at the farm's --issuer: its public keys, and what names them
+    /// Write the OIDC discovery document and public keys, to be served at the coordinators'
+    /// --issuer URL
+    #[command(after_help = examples![
+        "# Then serve site/.well-known at the issuer URL",
+        "stead keys publish site",
+    ])]
     Publish {
-        /// What is served at that URL; `.well-known` is made in it
+        /// Directory that is served at the issuer URL; the files are written to DIR/.well-known
         dir: PathBuf,
     },
-    /// List the keys, and when each signs
+    /// List the keys that sign OIDC tokens, and when each becomes active
+    #[command(after_help = examples!["stead keys list"])]
     List,
-    /// Print the public keys that sign releases, as PEM, the newest first: for `stead verify --key` and cosign
+    /// Print the public keys that sign releases as PEM, newest first, for `stead verify --key` and
+    /// cosign
+    #[command(after_help = examples!["stead keys export > farm.pem"])]
     Export,
-    /// Make a key that signs identity tokens from tomorrow on, and publish it; or one that signs releases from now on
+    /// Rotate the key that signs OIDC tokens, or the key that signs releases
+    ///
+    /// With DIR, create and publish a new OIDC key, which starts signing tomorrow. With --releases
+    /// or --stolen-since, create a new release key, which starts signing immediately.
+    #[command(after_help = examples![
+        "stead keys rotate site",
+        "# Rotate the release key",
+        "stead keys rotate --releases",
+        "# Replace a release key that may have been stolen two days ago",
+        "stead keys rotate --stolen-since 2d",
+    ])]
     Rotate {
-        /// As for `publish`
+        /// Directory to publish the OIDC keys in, as for `stead keys publish`
         #[arg(required_unless_present_any = ["releases", "stolen_since"])]
         dir: Option<PathBuf>,
-        /// The key of releases, as happens each year by itself
+        /// Rotate the release key; this also happens automatically once a year
         #[arg(long, conflicts_with_all = ["dir", "now"])]
         releases: bool,
-        /// The key of releases, which others may have had since then: how long ago (12h, 7d), or a time in UTC
-        #[arg(long, value_name = "WHEN", value_parser = text::since_ms, conflicts_with_all = ["dir", "now"])]
+        /// Rotate the release key, and mark the keys in use since this time as compromised: a
+        /// duration ago (12h, 7d) or a UTC time
+        #[arg(long, value_name = "TIME", value_parser = text::since_ms, conflicts_with_all = ["dir", "now"])]
         stolen_since: Option<u64>,
-        /// Sign with it at once and withdraw all others, for one may be known to strangers. Clouds
-        /// refuse jobs until they have fetched it
+        /// Activate the new OIDC key immediately and withdraw all others, for example after a leak
+        ///
+        /// Cloud providers reject the tokens of jobs until they have fetched the new key.
         #[arg(long)]
         now: bool,
     },
@@ -84,7 +105,9 @@ fn publish(keys: &v1::Keys, dir: &Path, json: bool) -> Result<(), Failure> {
     publish_quietly(keys, dir)?;
     list(keys, json)?;
     let (dir, issuer) = (dir.display(), clean(&keys.issuer));
-    tell_line!("serve `{dir}/.well-known` as {issuer}/.well-known, with the type application/json");
+    tell_line!(
+        "serve `{dir}/.well-known` at {issuer}/.well-known with the content type application/json"
+    );
     Ok(())
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanatio
     }
     if let left @ 1.. = open.count() {
         tell_line!(
-            "warning: there was no time to look for jobs that no agent can take in {}",
+            "warning: timed out before checking {} for stuck jobs",
             count(left as u64, "newer run")
         );
     }
@@ -47,6 +47,7 @@ pub(super) fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -
     let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
     let (name, why) = (clean(&job.name), clean(&job.state));
     Some(format!(
-        "no agent can take {jobs}; `{name}` of {run}: {why}; see `stead explain{arguments} {run}`"
+        "no agent can run {jobs}, including `{name}` of {run}: {why}; see `stead \
+         explain{arguments} {run}`"
     ))
 }
