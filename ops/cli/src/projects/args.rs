@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::args::{Coordinated, Of};
+use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Project {
@@ -12,36 +13,64 @@ pub struct Project {
     pub verb: ProjectVerb,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ProjectVerb {
-    /// List the projects that you may read
+    /// List the projects that you can read
+    #[command(after_help = examples!["stead project list"])]
     List,
-    /// Say what a project trusts, what it has of the farm and may have
-    Show { name: String },
-    /// Say what stands between a push and its check; exits with 3 where something does
-    Check { name: String },
-    /// Make a project; with a repository at a forge, one whose pushes get checks
+    /// Show a project's repositories, trust settings, usage and limits
+    #[command(after_help = examples!["stead project show web"])]
+    Show {
+        /// Project name
+        name: String,
+    },
+    /// Check that a push to the project's repositories would start runs and get a commit status
+    ///
+    /// Exits with code 3 if part of the setup is missing.
+    #[command(after_help = examples!["stead project check web"])]
+    Check {
+        /// Project name
+        name: String,
+    },
+    /// Create a project, and optionally connect a repository so that pushes start runs
+    #[command(after_help = examples![
+        "stead project add web --slots 40",
+        "# Connect a repository on the forge that `stead forge add` named `home`",
+        "stead project add web --repository home:acme/web",
+    ])]
     Add {
-        /// Letters in lower case, digits, `.`, `_` and `-`
+        /// Project name: lowercase letters, digits, `.`, `_` and `-`
         name: String,
         #[command(flatten)]
         settings: Settings,
     },
-    /// Change a project; what is not named stays
+    /// Change a project's settings; options that you omit keep their values
+    #[command(after_help = examples![
+        "stead project set web --trusted-ref 'main,refs/tags/v*'",
+        "stead project set web --forks off --slots 20",
+    ])]
     Set {
+        /// Project name
         name: String,
         #[command(flatten)]
         settings: Settings,
     },
     /// Remove a project with its runs, secrets, variables, grants, releases and environments
+    #[command(after_help = examples![
+        "# Show what would be deleted",
+        "stead project remove web",
+        "# Delete the project",
+        "stead project remove web --yes",
+    ])]
     Remove {
+        /// Project name
         name: String,
-        /// Without this it only says what would be lost
+        /// Confirm the removal; without this option, only show what would be deleted
         #[arg(long)]
         yes: bool,
     },
@@ -49,49 +78,58 @@ pub enum ProjectVerb {
 
 #[derive(Args, Debug)]
 pub struct Settings {
-    /// Its repositories; '' for none. With FORGE: their events start its runs. `add` adds them, `set` names all
-    /// that stay. No other project has them (admins)
+    /// Repositories of the project, comma-separated; '' for none (admin only)
+    ///
+    /// With the FORGE: prefix (a GitHub, Gitea or Forgejo server from `stead forge add`), the
+    /// repository's events start runs in this project. A repository can belong to only one project.
+    /// `project add` adds to the existing list, and `project set` replaces it.
     #[arg(long = "repository", value_name = "[FORGE:]OWNER/NAME", value_delimiter = ',')]
     pub repositories: Vec<String>,
     #[command(flatten)]
     pub connection: crate::events::Connection,
-    /// Branches, or full refs like refs/tags/v*, whose runs are trusted where somebody with `vouch`
-    /// submits them; all of them, '' for none [at first: main,master]
+    /// Trusted branches or full refs (such as refs/tags/v*), comma-separated; '' for none
+    /// [initially: main,master]
+    ///
+    /// A run on one of these refs is trusted if a forge starts it, or if its submitter has the
+    /// `vouch` permission. This option replaces the existing list.
     #[arg(long = "trusted-ref", value_name = "REF", value_delimiter = ',')]
     pub trusted_refs: Vec<String>,
-    /// Whether strangers' pull requests run [at first: ask]
-    #[arg(long, value_name = "WHEN")]
+    /// Whether to run pull requests from forks [initially: ask]
+    #[arg(long, value_name = "POLICY")]
     pub forks: Option<Forks>,
-    /// Whether trusted runs use what own runs build in the sandbox from now on [at first: shared]
-    #[arg(long, value_name = "HOW")]
+    /// Whether trusted runs reuse the results of sandboxed steps that regular runs cache from now
+    /// on [initially: shared]
+    #[arg(long, value_name = "MODE")]
     pub own_results: Option<OwnResults>,
-    /// Jobs that may run at once; 0 for no limit (admins)
+    /// Maximum number of concurrent jobs; 0 for no limit (admin only)
     #[arg(long, value_name = "N")]
     pub slots: Option<u32>,
-    /// Waiting jobs beyond which no run is taken; 0 for 20,000 (admins)
+    /// Reject new runs while more than this many jobs are queued; 0 for the default of 20,000
+    /// (admin only)
     #[arg(long, value_name = "N")]
     pub queued: Option<u32>,
-    /// Submissions, retries and cancels in a day; 0 for no limit of its own (admins)
+    /// Maximum number of submissions, retries and cancellations per day; 0 for no project limit
+    /// (admin only)
     #[arg(long, value_name = "N")]
     pub requests: Option<u32>,
-    /// Ended runs that are kept; 0 for no limit of its own (admins)
+    /// Maximum number of finished runs to retain; 0 for no project limit (admin only)
     #[arg(long, value_name = "N")]
     pub kept: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Forks {
-    /// Where somebody who may run approves or submits them
+    /// Run them if a user with the `run` permission approves or submits them
     Ask,
-    /// Never
+    /// Never run them
     Off,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OwnResults {
-    /// A merge finds what its pull request built
+    /// Share results, so that a merge reuses what its pull request built
     Shared,
-    /// Each ref keeps its own: nobody who may only run has a hand in what trusted runs build
+    /// Keep results separate per ref, so that regular runs cannot influence what trusted runs build
     Apart,
 }
 
@@ -101,36 +139,55 @@ pub struct Grant {
     pub verb: GrantVerb,
     #[command(flatten)]
     pub coordinated: Coordinated,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum GrantVerb {
-    /// List the grants of what you manage, and your own
+    /// List your own grants and the grants in projects that you manage
+    #[command(after_help = examples!["stead grant list", "stead grant list --project web"])]
     List {
-        /// Those that count in this project
+        /// Only list grants that apply to this project
         #[arg(long, value_name = "NAME")]
         project: Option<String>,
     },
-    /// Give a right, in place of the one that this name had in this project
+    /// Grant a permission in a project, replacing the name's existing grant there
+    #[command(after_help = examples![
+        "stead grant add ada manage --project web",
+        "# Let a CI system submit verified runs",
+        "stead grant add web-ci run --vouch --project web",
+        "# Let every user read every project",
+        "stead grant add '*' read --project '*'",
+    ])]
     Add {
         #[command(flatten)]
         of: Grantee,
+        /// Permission to grant
+        #[arg(value_name = "PERMISSION")]
         right: Right,
-        /// Their word on a run's ref and commit counts: for CI systems, not for people
+        /// Also grant `vouch`: trust the ref and commit that this client reports for its runs;
+        /// intended for CI systems, not people
         #[arg(long)]
         vouch: bool,
-        /// Also where everybody's grant becomes less, and somebody loses by that
+        /// Confirm lowering the grant for '*', even if some users lose permissions
         #[arg(long)]
         yes: bool,
     },
-    /// Take a grant away; that of '*' in '*' closes the farm
+    /// Remove a grant
+    ///
+    /// A new farm lets every user run workflows in every project. Remove the grant for '*' in
+    /// project '*' to require explicit grants.
+    #[command(after_help = examples![
+        "stead grant remove ada --project web",
+        "# Require explicit grants on the whole farm",
+        "stead grant remove '*' --project '*' --yes",
+    ])]
     Remove {
         #[command(flatten)]
         of: Grantee,
-        /// Also where everybody's grant goes, and somebody loses by that
+        /// Confirm removing the grant for '*', even if some users lose permissions
         #[arg(long)]
         yes: bool,
     },
@@ -138,20 +195,20 @@ pub enum GrantVerb {
 
 #[derive(Args, Debug)]
 pub struct Grantee {
-    /// A client's name, as in its certificate; '*' for everybody who has one
+    /// Client name, as in its certificate, or '*' for every client
     pub name: String,
-    /// '*' for all, those to come, too
+    /// Project name, or '*' for all current and future projects
     #[arg(long, value_name = "NAME")]
     pub project: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Right {
-    /// See runs, logs and artifacts
+    /// View runs, logs and artifacts
     Read,
-    /// And submit, cancel and retry; a job can print the project's secrets
+    /// `read`, plus submit, cancel and retry runs; note that a job can print the project's secrets
     Run,
-    /// And change grants, secrets, variables and trusted refs
+    /// `run`, plus change grants, secrets, variables and trusted refs
     Manage,
 }
 
@@ -159,7 +216,7 @@ pub enum Right {
 pub struct Secret {
     #[command(subcommand)]
     pub verb: SecretVerb,
-    /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
+    /// Manage this environment's secrets, which override the project's in jobs that deploy there
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
@@ -168,27 +225,43 @@ pub struct Secret {
 
 #[derive(Debug, Subcommand)]
 pub enum SecretVerb {
-    /// List their names, and how old they are; nobody can read a value
+    /// List the names and ages of secrets; values cannot be read back
+    #[command(after_help = examples![
+        "stead secret list --project web",
+        "stead secret list --project web --environment production",
+    ])]
     List,
-    /// Set one to what stdin has, or is typed unseen, without the end of its last line
+    /// Set a secret from stdin, a hidden prompt or a file
+    ///
+    /// One trailing newline is removed from a value on stdin.
+    #[command(after_help = examples![
+        "stead secret set NPM_TOKEN --project web < token.txt",
+        "stead secret set DEPLOY_KEY --project web --trusted-only --from-file key.pem",
+    ])]
     Set {
+        /// Secret name
         name: String,
-        /// To what this file has, byte for byte
+        /// Use the exact contents of this file as the value
         #[arg(long, value_name = "FILE")]
         from_file: Option<PathBuf>,
-        /// For trusted runs alone; it stays so until `--trusted-only=false`
+        /// Give the secret to trusted runs only; this setting persists until you pass
+        /// `--trusted-only=false`
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         trusted_only: Option<bool>,
     },
-    /// Remove one
-    Remove { name: String },
+    /// Remove a secret
+    #[command(after_help = examples!["stead secret remove NPM_TOKEN --project web"])]
+    Remove {
+        /// Secret name
+        name: String,
+    },
 }
 
 #[derive(Args, Debug)]
 pub struct Variable {
     #[command(subcommand)]
     pub verb: VariableVerb,
-    /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
+    /// Manage this environment's variables, which override the project's in jobs that deploy there
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
@@ -197,14 +270,25 @@ pub struct Variable {
 
 #[derive(Debug, Subcommand)]
 pub enum VariableVerb {
-    /// List them with their values
+    /// List variables and their values
+    #[command(after_help = examples!["stead variable list --project web"])]
     List,
-    /// Set one; strangers' runs see it, too
+    /// Set a variable; its value is visible to all runs, including untrusted runs from forks
+    #[command(after_help = examples![
+        "stead variable set REGION eu --project web",
+        "stead variable set REGION us --project web --environment production",
+    ])]
     Set {
+        /// Variable name
         name: String,
+        /// Value to set
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
-    /// Remove one
-    Remove { name: String },
+    /// Remove a variable
+    #[command(after_help = examples!["stead variable remove REGION --project web"])]
+    Remove {
+        /// Variable name
+        name: String,
+    },
 }

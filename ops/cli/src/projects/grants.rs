@@ -49,7 +49,7 @@ async fn all(farm: &Reach, project: String) -> Result<Vec<v1::Grant>, Failure> {
 }
 
 async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
-    let mut rows = vec![row(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
+    let mut rows = vec![row(["NAME", "PROJECT", "PERMISSIONS", "BY", "SINCE"])];
     for it in all(farm, project).await? {
         if json {
             out::line(json!({
@@ -61,7 +61,7 @@ async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> 
         let day = since.split(' ').next().unwrap_or_default();
         rows.push(row([&it.client, &it.project, &may, &it.by, day]));
     }
-    print_table(&rows, json, "no grant that you may see")
+    print_table(&rows, json, "no grants are visible to you")
 }
 
 async fn remove(
@@ -73,7 +73,8 @@ async fn remove(
     let would = tried(farm, &request).await?;
     if !would.existed {
         return Err(Failure::usage(format!(
-            "`{}` has no grant of its own in `{}`\n  hint: `stead grant list` shows those that there are",
+            "`{}` has no direct grant in project `{}`\n  \
+             hint: `stead grant list` shows the existing grants",
             clean(&request.client),
             clean(&request.project)
         )));
@@ -92,8 +93,9 @@ fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure>
         false => out::print(losses("WOULD KEEP", would))?,
     }
     Err(Failure::usage(
-        "these would lose what they have; nothing was changed\n  \
-         hint: give them rights first (`stead grant add NAME run --project PROJECT`), or say --yes",
+        "the listed clients would lose permissions; nothing was changed\n  \
+         hint: give them their own grants first with `stead grant add NAME run --project PROJECT`, \
+         or pass --yes",
     ))
 }
 
@@ -109,8 +111,8 @@ fn tell(
         let create =
             crate::offered::command(&format!("stead token create --role client --name {name}"));
         tell_line!(
-            "note: nobody has joined as `{name}` yet, and from now on only a token for that name lets \
-             somebody in: `{create}`"
+            "note: no client has joined as `{name}` yet; the name is now reserved, so joining \
+             requires a token for this name: `{create}`"
         );
     }
     if let Some(changed) = changed {
@@ -119,24 +121,25 @@ fn tell(
             "vouch": request.vouch, "losses": losses_json(answer),
         }));
     }
-    let who = if name == ANY { "everybody".to_owned() } else { format!("`{name}`") };
+    let who = if name == ANY { "every client".to_owned() } else { format!("`{name}`") };
     let of = if project == ANY { "all projects".to_owned() } else { format!("`{project}`") };
     match gives {
-        true => {
-            out::line(format_args!("{who} may {} in {of}", rights(request.right(), request.vouch)))
-        }
-        false => out::line(format_args!("the grant of {who} in {of} is gone")),
+        true => out::line(format_args!(
+            "granted {} to {who} in {of}",
+            rights(request.right(), request.vouch)
+        )),
+        false => out::line(format_args!("removed the grant for {who} in {of}")),
     }?;
     if answer.losses.is_empty() {
         return Ok(());
     }
-    out::line("by that these have lost rights:")?;
+    out::line("these clients lost permissions as a result:")?;
     out::print(losses("KEEPS", answer))
 }
 
 fn losses(heading: &str, answer: &v1::SetGrantResponse) -> String {
     let loss = |it: &v1::Grant| {
-        let project = if it.project == ANY { "(nowhere lately)" } else { &it.project };
+        let project = if it.project == ANY { "(no recent runs)" } else { &it.project };
         row([&it.client, project, &rights(it.right(), false)])
     };
     let rows =

@@ -41,10 +41,13 @@ pub(crate) async fn project(
         ProjectVerb::Add { name, settings } => {
             let request = v1::OpenProjectRequest { name: name.clone() };
             let known =
-                farm.ask("make the project", &request, ProjectsClient::open_project).await?;
+                farm.ask("create the project", &request, ProjectsClient::open_project).await?;
             let done = set(farm, name.clone(), (known.repositories, settings), json).await;
             if done.is_err() && !known.configured {
-                tell_line!("note: the project `{name}` was made, and lacks these settings: say it again, or `stead project remove {name}`");
+                tell_line!(
+                    "note: project `{name}` was created without these settings; run the command \
+                     again, or remove the project with `stead project remove {name}`"
+                );
             }
             done
         }
@@ -73,7 +76,7 @@ async fn set(
     let events::Connection { poll, no_hook, token_file } = &settings.connection;
     if !connected && (poll.is_some() || *no_hook || token_file.is_some()) {
         return Err(Failure::usage(
-            "--poll, --no-hook and --token-file are of a `--repository FORGE:OWNER/NAME`",
+            "--poll, --no-hook and --token-file require `--repository FORGE:OWNER/NAME`",
         ));
     }
     if !settings.repositories.is_empty() {
@@ -89,7 +92,8 @@ async fn set(
 }
 
 async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
-    let mut rows = vec![row(["PROJECT", "YOU", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
+    let mut rows =
+        vec![row(["PROJECT", "PERMISSIONS", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
     for it in all(farm).await? {
         if json {
             out::line(as_json(&it))?;
@@ -98,20 +102,24 @@ async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
         let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
         rows.push(row([
             &it.name,
-            &if it.removed { "(is removed)".to_owned() } else { rights(it.right(), it.vouch) },
+            &if it.removed { "(removing)".to_owned() } else { rights(it.right(), it.vouch) },
             &format!("{}{of}", it.jobs_running),
             &it.jobs_queued.to_string(),
             &it.runs.to_string(),
             &it.repositories.join(","),
         ]));
     }
-    print_table(&rows, json, "no project that you may read; an admin makes them and gives grants")
+    print_table(
+        &rows,
+        json,
+        "no projects are visible to you; ask an admin to create one or to grant you access",
+    )
 }
 
 pub(crate) async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
     let request = v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() };
     let found = projects(farm, &request).await?.projects.into_iter().find(|it| it.name == name);
-    found.ok_or_else(|| Failure::usage(format!("there is no project `{}`", clean(name))))
+    found.ok_or_else(|| Failure::usage(format!("project `{}` not found", clean(name))))
 }
 
 /// All that the caller may read.
@@ -156,18 +164,20 @@ async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Pr
 async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(), Failure> {
     let it = one(farm, &name).await?;
     let jobs = count(u64::from(it.jobs_running + it.jobs_queued), "job");
-    let runs = format!("{} ({jobs} under way)", count(it.runs.into(), "run"));
+    let runs = format!("{} ({jobs} in progress)", count(it.runs.into(), "run"));
     if !yes {
         return Err(Failure::usage(format!(
-            "project `{name}` would lose its secrets, variables, grants, bridges and cache, its releases and environments with their ways back, and {runs}\n  \
-             hint: nothing was changed; say --yes to remove it. A new one of its name has another number"
+            "removing project `{name}` would delete its secrets, variables, grants, bridges, \
+             cache, releases, environments, rollback history and {runs}\n  \
+             hint: nothing was changed; pass --yes to remove the project. A new project with the \
+             same name gets a different project number"
         )));
     }
     let request = v1::RemoveProjectRequest { name: name.clone() };
     farm.ask("remove the project", &request, ProjectsClient::remove_project).await?;
     match json {
         true => out::line(json!({ "name": name, "removed": true })),
-        false => out::line(format_args!("project `{name}` is removed, with {runs}")),
+        false => out::line(format_args!("removed project `{name}` and its {runs}")),
     }
 }
 
@@ -184,7 +194,7 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
         |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
     let mut rows = vec![
         row(["project", &format!("{} (number {})", it.name, it.number)]),
-        row(["you may", &rights(it.right(), it.vouch)]),
+        row(["your permissions", &rights(it.right(), it.vouch)]),
         row(["repositories", &list(&it.repositories)]),
         row(["trusted refs", &list(&it.trusted_refs)]),
         row(["forks", if it.forks_off { "off" } else { "ask" }]),
@@ -193,7 +203,7 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
         row(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
         row(["runs", &it.runs.to_string()]),
     ];
-    for (what, max) in [("ended runs", limits.kept), ("requests a day", limits.requests)] {
+    for (what, max) in [("retained runs", limits.kept), ("requests per day", limits.requests)] {
         rows.extend(max.filter(|max| *max > 0).map(|max| row([what, &format!("at most {max}")])));
     }
     out::print(table(&rows))
@@ -228,7 +238,7 @@ fn right(right: v1::Right) -> Option<String> {
 }
 
 fn rights(has: v1::Right, vouch: bool) -> String {
-    right(has).unwrap_or_else(|| "nothing".to_owned()) + if vouch { ", vouch" } else { "" }
+    right(has).unwrap_or_else(|| "none".to_owned()) + if vouch { ", vouch" } else { "" }
 }
 
 /// Rows below their heading, unless they were told as JSON.

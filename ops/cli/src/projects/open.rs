@@ -19,8 +19,9 @@ pub(crate) struct Wanted {
     pub is_part: bool,
 }
 
-const RUNS_ALL: &str = "the farm runs no part of a pipeline yet, and would run all of it\n  \
-    hint: upgrade all coordinators first, then `stead cluster commit-upgrade`; or use `stead run`";
+const RUNS_ALL: &str = "the farm does not support partial runs yet, and would run the whole \
+     workflow\n  \
+     hint: upgrade all coordinators and run `stead cluster commit-upgrade`, or use `stead run`";
 
 /// Where the blobs of this project are, which is made by this if there is none. A farm from before
 /// projects has one place for all. `wanted`: none in `stead run`.
@@ -61,10 +62,10 @@ pub(crate) async fn open(
         (true, _) if is_part => Err(Failure::usage(RUNS_ALL)),
         (true, false) => Ok(Space::UNDIVIDED),
         (true, true) => Err(Failure::usage(
-            "the farm has no projects yet, and would take a stranger's run for anybody's: upgrade all \
-             coordinators first",
+            "the farm does not support projects yet, and would treat this untrusted run as a \
+             regular run; upgrade all coordinators first",
         )),
-        (false, _) => Err(failure("submit the pipeline", status)),
+        (false, _) => Err(failure("submit the workflow", status)),
     }
 }
 
@@ -72,7 +73,8 @@ pub(crate) async fn open(
 pub fn may_be_mistyped(name: &str) {
     if name != "default" {
         crate::out::tell(crate::offered::within(&format!(
-            "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name} --yes`\n"
+            "note: project `{name}` has no runs yet; if the name is a typo, remove the project \
+             with `stead project remove {name} --yes`\n"
         )));
     }
 }

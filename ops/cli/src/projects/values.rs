@@ -41,7 +41,8 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
         // A value on the command line would be in the shell's history: so is no name with one told back.
         SecretVerb::Set { name, .. } if name.contains('=') => {
             return Err(Failure::usage(
-                "the value comes from stdin, or --from-file: name it alone",
+                "the secret name must not contain `=`\n  \
+                 hint: pass only the name, and provide the value on stdin or with --from-file",
             ));
         }
         SecretVerb::Set { name, from_file: Some(file), trusted_only } => {
@@ -83,7 +84,8 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("list {}s", noun(kind));
         let listed = farm.ask(&what, &request, ProjectsClient::list_values).await?;
-        let mut rows = vec![row(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
+        let mut rows =
+            vec![row(["NAME", if is_secret { "AVAILABLE TO" } else { "VALUE" }, "AGE", "BY"])];
         for it in listed.values {
             let age_ms = now_ms().saturating_sub(it.at_ms);
             let mut object =
@@ -91,7 +93,8 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
             let second = if is_secret {
                 object["trusted_only"] = it.trusted_only.into();
                 object["lost"] = it.lost.into();
-                if it.lost { "nobody: lost with its key" } else { runs(it.trusted_only) }.to_owned()
+                if it.lost { "none (encryption key lost)" } else { runs(it.trusted_only) }
+                    .to_owned()
             } else {
                 object["value"] = it.value.as_str().into();
                 let more = it.value.chars().nth(SHOWN_MAX).map(|_| '…');
@@ -103,10 +106,13 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
             rows.push(row([&it.name, &second, &age(age_ms), &it.by]));
         }
         let (noun, place) = (noun(kind), place(&request.environment));
-        print_table(&rows, of.json, &format!("project `{}` has no {noun}{place}", of.project))?;
+        print_table(&rows, of.json, &format!("project `{}` has no {noun}s{place}", of.project))?;
         if !listed.environments.is_empty() && !of.json {
             let names = clean(&listed.environments.join("`, `")).to_string();
-            out::tell(format!("note: `--environment` shows those of `{names}`\n"));
+            out::tell(format!(
+                "note: these environments have their own {noun}s, which `--environment` lists: \
+                 `{names}`\n"
+            ));
         }
         Ok(())
     })
@@ -121,7 +127,8 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("change the {noun}");
         let set = farm.ask(&what, &request, ProjectsClient::set_value);
-        let v1::SetValueResponse { existed, open_to_all, trusted_only, project_is_new } = set.await?;
+        let v1::SetValueResponse { existed, open_to_all, trusted_only, project_is_new } =
+            set.await?;
         if project_is_new {
             super::open::may_be_mistyped(project);
         }
@@ -130,22 +137,29 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
             (true, true) => "replaced",
             (false, true) => "removed",
             (false, false) => {
-                return Err(Failure::usage(format!("project `{project}` has no {noun} `{own}`{place}: see `stead {noun} list`")));
+                return Err(Failure::usage(format!(
+                    "project `{project}` has no {noun} `{own}`{place}; see `stead {noun} list`"
+                )));
             }
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
         if is_new_secret && open_to_all && !trusted_only && farm.left_in().is_none() {
             out::tell(crate::offered::within(&format!(
-                "warning: everybody with a certificate may run in `{project}`, and so have a job print \
-                 this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
-                 closes the farm\n"
+                "warning: every user of the farm can run jobs in project `{project}`, and a job \
+                 can print this secret\n  \
+                 hint: review the grants with `stead grant list`; `stead grant remove '*' \
+                 --project '*'` removes the grant that opens the farm to every user\n"
             )));
         }
         if of.json {
             return out::line(json!({ "project": project, "name": name, "done": done }));
         }
-        let whose = if is_new_secret { format!(", for {}", runs(trusted_only)) } else { String::new() };
-        out::line(format_args!("{noun} `{own}` of `{project}` is {done}{place}{whose}"))
+        let whose = if is_new_secret {
+            format!("; available to {}", runs(trusted_only))
+        } else {
+            String::new()
+        };
+        out::line(format_args!("{done} {noun} `{own}`{place} of project `{project}`{whose}"))
     })
     .await
 }
@@ -153,7 +167,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
 fn place(environment: &str) -> String {
     match environment {
         "" => String::new(),
-        name => format!(" in `{}`", clean(name).to_ascii_lowercase()),
+        name => format!(" in environment `{}`", clean(name).to_ascii_lowercase()),
     }
 }
 
@@ -179,7 +193,7 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
             let mut unseen = shown.clone();
             unseen.local_flags.remove(LocalFlags::ECHO);
             tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;
-            eprint!("value of {}, one line, not shown: ", clean(name));
+            eprint!("enter the value of {} (one line, input is hidden): ", clean(name));
             let line = blocking(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
             let line = tokio::select! { line = line => Some(line), () = signals.next() => None };
             // Further lines that were pasted, whole or not, must not reach the shell, nor be lost unsaid.
@@ -192,7 +206,8 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
             let Some(line) = line else { return Ok(None) };
             if more.is_ok_and(|ready| ready > 0) {
                 return Err(Failure::usage(
-                    "it has several lines, and is not set: use --from-file",
+                    "the secret was not set, because the input has more than one line\n  \
+                     hint: use --from-file for multi-line values",
                 ));
             }
             line
@@ -208,10 +223,11 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
 fn bounded(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if from.take(VALUE_BYTES_MAX as u64 + 3).read_to_end(&mut bytes)? > VALUE_BYTES_MAX + 2 {
-        return Err(io::Error::other("it has more than 48 KiB"));
+        return Err(io::Error::other("the value is larger than 48 KiB"));
     }
-    String::from_utf8(bytes)
-        .map_err(|_| io::Error::other("it is no text: encode it, as by `base64`"))
+    String::from_utf8(bytes).map_err(|_| {
+        io::Error::other("the value is not valid UTF-8; encode it first, for example with `base64`")
+    })
 }
 
 const fn noun(kind: ValueKind) -> &'static str {
@@ -222,7 +238,7 @@ const fn noun(kind: ValueKind) -> &'static str {
 }
 
 const fn runs(trusted_only: bool) -> &'static str {
-    if trusted_only { "trusted runs" } else { "trusted and own runs" }
+    if trusted_only { "trusted runs" } else { "trusted and regular runs" }
 }
 
 /// In the largest unit of which there is one.

@@ -13,7 +13,7 @@ use steading_proto::v1::rollout::Phase;
 use steading_proto::v1::vote_request::Word;
 
 use super::args::{Environment, EnvironmentVerb};
-use super::votes::describe;
+use super::votes::{describe, stage};
 use super::{environments_of, print, request_number};
 use crate::args::Of;
 use crate::exit::Failure;
@@ -57,7 +57,8 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
         EnvironmentVerb::Show { name } => show(&find(&name).await?, &of),
         EnvironmentVerb::Add { name } => match find(&name).await {
             Ok(it) if it.policy != Some(v1::Policy::default()) => Err(Failure::usage(format!(
-                "`{name}` is there, with rules: `stead environment apply` changes them"
+                "environment `{name}` already exists and has rules\n  \
+                 hint: change the rules with `stead environment apply`"
             ))),
             Err(failure @ Failure::Farm(_)) => Err(failure),
             Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await,
@@ -82,7 +83,7 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
                 word,
                 ..Default::default()
             };
-            let all = farm.ask("settle the rollout", &request, PromotionClient::vote);
+            let all = farm.ask("resolve the stuck rollout", &request, PromotionClient::vote);
             list(&all.await?.environments, &of)
         }
     }
@@ -121,7 +122,7 @@ async fn apply(
         );
     }
     let Some(after) = after else {
-        return print([format!("environment `{name}` of project `{}` is removed", of.project)]);
+        return print([format!("removed environment `{name}` from project `{}`", of.project)]);
     };
     let unknown = after
         .policy
@@ -129,15 +130,22 @@ async fn apply(
         .flat_map(|it| it.after_ms.keys())
         .filter(|other| all.iter().all(|it| it.name != **other));
     unknown.for_each(|other| {
-        tell_line!("warning: nothing goes to `{name}` while there is no environment `{other}`")
+        tell_line!(
+            "warning: nothing can be deployed to `{name}` until environment `{other}` from its \
+             `after` rule exists"
+        )
     });
     let done = match before.map(|it| it.revision) {
-        None => "is made",
-        Some(revision) if revision == after.revision => "stays",
-        Some(_) => "is changed",
+        None => "created",
+        Some(revision) if revision == after.revision => "unchanged",
+        Some(_) => "updated",
     };
     let change = after.requests.iter().find(|it| it.kind == "change").map(|it| {
-        format!("request-{0} asks for: {1}\n  {2} of its approvers say `stead approve request-{0} --project {3}`", it.number, it.rules, it.approvals_needed, of.project)
+        format!(
+            "request-{0} proposes this change: {1}\n  {2} of the environment's approvers must run \
+             `stead approve request-{0} --project {3}`",
+            it.number, it.rules, it.approvals_needed, of.project
+        )
     });
     print(
         [format!("environment `{name}` {done}: {}", after.rules)]
@@ -153,12 +161,13 @@ fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
         one => vec![one],
     };
     let ms = |text: &str| {
-        duration_s(text)
-            .and_then(|it| it.checked_mul(1_000))
-            .ok_or_else(|| format!("`{text}` is no time: want one like 0s, 10m, 2h or 1d"))
+        duration_s(text).and_then(|it| it.checked_mul(1_000)).ok_or_else(|| {
+            format!("invalid duration `{text}`: expected a value such as 0s, 10m, 2h or 1d")
+        })
     };
     let one = |it: Value| {
-        let hint = |error| format!("{error}\n  hint: `stead environment apply --help` shows one");
+        let hint =
+            |error| format!("{error}\n  hint: `stead environment apply --help` shows an example");
         let Written { name, refs, after, jobs, approvals, wait, closed, workflow } =
             serde_json::from_value(it).map_err(hint)?;
         let after_ms = after
@@ -167,8 +176,9 @@ fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
             .collect::<Result<_, String>>()?;
         let (count, approvers) = approvals
             .map_or(("0".to_owned(), Vec::new()), |it| (it.count.unwrap_or("1".to_owned()), it.of));
-        let approvals =
-            count.parse().map_err(|_| format!("`count` is `{count}`, want a number"))?;
+        let approvals = count
+            .parse()
+            .map_err(|_| format!("invalid `count`: expected a number, found `{count}`"))?;
         let wait_ms = wait.as_deref().map_or(Ok(0), ms)?;
         let policy =
             v1::Policy { refs, after_ms, jobs, approvals, approvers, wait_ms, closed, workflow };
@@ -183,7 +193,9 @@ fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
     }
     if all.is_empty() {
         return print([
-            "no environments yet: `stead environment add NAME`, or `apply FILE`".to_owned()
+            "no environments yet; create one with `stead environment add NAME` or `stead \
+             environment apply FILE`"
+                .to_owned(),
         ]);
     }
     let (mut rows, mut notes) =
@@ -216,7 +228,7 @@ fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
                 it.name,
                 one.number,
                 one.release.as_ref().map_or(&one.kind, |it| &it.name),
-                one.stage
+                stage(one)
             )
         }));
     }
@@ -242,21 +254,32 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
             lines.push(format!("  {}", standing(rollout)));
             if rollout.phase() == Phase::Stuck {
                 lines.push(match (&*rollout.by_hand, rollout.weight) {
-                    ("", 0) => "  see on the platform what serves, and let one release have all".to_owned(),
-                    ("", weight) => format!("  its last shift was to {weight}%: see on the platform what serves, and let one release have all"),
-                    (command, _) => format!("  by hand: {command}"),
+                    ("", 0) => {
+                        "  check on your platform which release is serving, and route all traffic \
+                         to one release"
+                            .to_owned()
+                    }
+                    ("", weight) => format!(
+                        "  the last traffic shift was to {weight}%; check on your platform which \
+                         release is serving, and route all traffic to one release"
+                    ),
+                    (command, _) => format!("  run manually: {command}"),
                 });
-                lines.push(format!("  then `stead environment settle request-{} --serves old` (or `new`); or `stead rollback {} {}`", rollout.request, it.name, target.name));
+                lines.push(format!(
+                    "  then run `stead environment settle request-{} --serves old` (or `new`), or \
+                     run `stead rollback {} {}`",
+                    rollout.request, it.name, target.name
+                ));
             }
         }
         for (place, stay) in target.history.iter().enumerate() {
             let word = match place {
                 0 => "live",
-                _ if stay.returned => "returned",
-                _ => "before",
+                _ if stay.returned => "rolled back",
+                _ => "previous",
             };
             lines.push(format!(
-                "  {word:8} {:.19} {} {:.8} {:.18}",
+                "  {word:11} {:.19} {} {:.8} {:.18}",
                 stay.digest,
                 date(stay.since_ms),
                 stay.commit,
@@ -268,7 +291,11 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
 }
 
 fn standing(it: &v1::Rollout) -> String {
-    let word = it.phase().as_str_name().trim_start_matches("PHASE_").to_lowercase();
+    let word = match it.phase() {
+        Phase::Returning => "rolling back".to_owned(),
+        Phase::Returned => "rolled back".to_owned(),
+        phase => phase.as_str_name().trim_start_matches("PHASE_").to_lowercase(),
+    };
     let weight = if matches!(it.phase(), Phase::Shifting | Phase::Checking | Phase::Watching) {
         format!(" at {}%", it.weight)
     } else {

@@ -26,7 +26,9 @@ pub(crate) async fn rotate_key(
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
     tell_line!(
-        "hand these out. `stead release get` signs with the new key, and `stead release attach` tells registries"
+        "distribute these public keys to everyone who verifies releases; `stead release get` now \
+         signs provenance with the new key, and `stead release attach` updates the provenance in \
+         image registries"
     );
     print(&all, json)
 }
@@ -41,7 +43,7 @@ fn print(all: &[v1::release_keys::Key], json: bool) -> Result<(), Failure> {
     for key in all.iter().rev() {
         match key.stolen_since_ms {
             Some(ms) => tell_line!(
-                "left out: key {:.12}, which others may have had since {} UTC",
+                "omitted key {:.12}, which may have been compromised since {} UTC",
                 key.id,
                 date(ms)
             ),

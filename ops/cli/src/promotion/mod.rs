@@ -80,7 +80,7 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
     let answer = farm.ask("start the workflow", &request, PromotionClient::promote).await?;
     let (run, release) = (format!("run-{}", answer.run_id), answer.release.unwrap_or_default());
     eprintln!(
-        "{} {:.19} of {:.8} goes to {}",
+        "deploying {} {:.19} (commit {:.8}) to {}",
         release.name,
         release.digest,
         release.commit,
@@ -131,7 +131,9 @@ fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
 
 /// `request-7`, or 7.
 fn request_number(text: &str) -> Result<u64, Failure> {
-    text.trim_start_matches("request-")
-        .parse()
-        .map_err(|_| Failure::usage(format!("`{text}` is no request: want one like request-7")))
+    text.trim_start_matches("request-").parse().map_err(|_| {
+        Failure::usage(format!(
+            "invalid deployment request `{text}`: expected an ID such as request-7"
+        ))
+    })
 }

@@ -29,21 +29,21 @@ pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure
     let it = releases.first().cloned().unwrap_or_default();
     let lines = match verb {
         ReleaseVerb::List { .. } if releases.is_empty() => {
-            vec!["no releases yet: a step `uses: steading/release` makes one".to_owned()]
+            vec!["no releases yet; create one with a `uses: steading/release` step".to_owned()]
         }
         ReleaseVerb::List { .. } => list(&releases),
-        _ if it.provenance.is_empty() => return Err(Failure::usage("name a release")),
+        _ if it.provenance.is_empty() => return Err(Failure::usage("no release specified")),
         ReleaseVerb::Show { .. } => show(&it),
         ReleaseVerb::Get { dir, .. } => {
             get(&farm, (Space::from_number(project_number), &it), &dir).await?
         }
         ReleaseVerb::Attach { .. } if it.image.is_empty() => {
-            return Err(Failure::usage(format!("release `{}` is no image", it.name)));
+            return Err(Failure::usage(format!("release `{}` is not an image", it.name)));
         }
         ReleaseVerb::Attach { to, .. } => {
             let image = format!("{}@{}", to.as_ref().unwrap_or(&it.image), it.digest);
             Box::pin(steading_agent::attach(&image, it.provenance.as_bytes(), &[])).await?;
-            vec![format!("{image} has its provenance")]
+            vec![format!("attached the provenance to {image}")]
         }
     };
     if of.json { releases.iter().try_for_each(|it| out::line(json_of(it))) } else { print(lines) }
@@ -67,7 +67,7 @@ pub(super) async fn releases(
 
 fn list(all: &[v1::Release]) -> Vec<String> {
     let mut rows =
-        vec![row(["RELEASE", "NAME", "DIGEST", "COMMIT", "TRUST", "MADE (UTC)", "LIVE IN"])];
+        vec![row(["RELEASE", "NAME", "DIGEST", "COMMIT", "TRUST", "CREATED (UTC)", "LIVE IN"])];
     rows.extend(all.iter().map(|it| {
         row([
             &format!("release-{}", it.number),
@@ -79,23 +79,23 @@ fn list(all: &[v1::Release]) -> Vec<String> {
             &it.live.join(","),
         ])
     }));
-    table_sparing(&rows, &["MADE (UTC)", "COMMIT"]).lines().map(str::to_owned).collect()
+    table_sparing(&rows, &["CREATED (UTC)", "COMMIT"]).lines().map(str::to_owned).collect()
 }
 
 fn show(it: &v1::Release) -> Vec<String> {
     let facts = [
         ("digest", it.digest.clone()),
         ("image", it.image.clone()),
-        ("made", format!("{} UTC by run-{}, {}", date(it.at_ms), it.run_id, it.trust)),
-        ("commit", format!("{:.8} of {}: {}", it.commit, it.r#ref, it.title)),
+        ("created", format!("{} UTC by run-{} (trust: {})", date(it.at_ms), it.run_id, it.trust)),
+        ("commit", format!("{:.8} on {}: {}", it.commit, it.r#ref, it.title)),
         ("passed", it.passed.join(", ")),
-        ("not", it.not_passed.join(", ")),
-        ("live", it.live.join(", ")),
+        ("not passed", it.not_passed.join(", ")),
+        ("live in", it.live.join(", ")),
     ];
     let facts = facts
         .into_iter()
         .filter(|it| !it.1.is_empty())
-        .map(|(name, it)| format!("  {name:6} {it}"));
+        .map(|(name, it)| format!("  {name:10} {it}"));
     [format!("release-{}: {}", it.number, it.name)].into_iter().chain(facts).collect()
 }
 
@@ -113,7 +113,7 @@ async fn get(
         // Mixed with others they would not be the release.
         if to.read_dir().is_ok_and(|mut it| it.next().is_some()) {
             return Err(Failure::usage(format!(
-                "`{}` is not empty: say another --dir",
+                "`{}` is not empty\n  hint: choose another --dir",
                 to.display()
             )));
         }

@@ -39,8 +39,10 @@ pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
             (Some(farm), known)
         }
     };
-    let (public, mut refused) =
-        (Vec::from_iter(known.iter().map(|it| it.0.clone())), anyhow!("its provenance is empty"));
+    let (public, mut refused) = (
+        Vec::from_iter(known.iter().map(|it| it.0.clone())),
+        anyhow!("the provenance file is empty"),
+    );
     for envelope in envelopes.lines().filter(|it| !it.trim().is_empty()) {
         let judged = async {
             let (payload, key) = open(envelope.as_bytes(), IN_TOTO, &public)?;
@@ -48,7 +50,8 @@ pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
             if let Some((farm, since_ms)) = farm.as_ref().zip(known[key].1) {
                 ensure!(
                     was_made_before(farm, (&payload, &statement), since_ms, &public).await,
-                    "its key was stolen, and the farm does not know it from before that"
+                    "the signing key is marked as stolen, and the farm has no record of this \
+                     release from before the theft"
                 );
             }
             Ok(statement)
@@ -59,7 +62,7 @@ pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
             Err(why) => refused = why,
         }
     }
-    let why = format!("refused: {}", clean(&format!("{refused:#}")));
+    let why = format!("verification failed: {}", clean(&format!("{refused:#}")));
     eprintln!("{why}");
     if args.json {
         out::line(crate::exit::as_json(&why, &[], 1))?;
@@ -73,16 +76,17 @@ fn judge(
     (sum, files): (&str, Option<usize>),
     args: &Verify,
 ) -> anyhow::Result<Value> {
-    let it: Value = serde_json::from_slice(payload).context("what is signed is no JSON")?;
+    let it: Value =
+        serde_json::from_slice(payload).context("the signed payload is not valid JSON")?;
     ensure!(
         it["_type"] == STATEMENT && it["predicateType"] == PROVENANCE,
-        "what is signed is no provenance, but {}",
+        "the signed payload is not SLSA provenance (predicate type: {})",
         it["predicateType"]
     );
     let mut subjects = it["subject"].as_array().into_iter().flatten();
     ensure!(
         subjects.any(|it| it["digest"]["sha256"] == sum),
-        "the provenance is good, and of something else than sha256:{sum}"
+        "the provenance has a valid signature, but does not cover sha256:{sum}"
     );
     let definition = &it["predicate"]["buildDefinition"];
     let is_one = it["subject"].as_array().is_some_and(|all| {
@@ -92,26 +96,25 @@ fn judge(
         files.is_none_or(
             |files| it["subject"][0]["digest"]["sha256"] == sum && (files == 1) == is_one
         ),
-        "the folder has a part of the release, and not all of it"
+        "the directory contains only part of the release"
     );
     let said = |name: &str| {
-        definition["externalParameters"]["workflow"][name]
-            .as_str()
-            .unwrap_or("nothing that is known")
+        definition["externalParameters"]["workflow"][name].as_str().unwrap_or("(unknown)")
     };
     ensure!(
         args.untrusted || definition["internalParameters"]["trust"] == "trusted",
-        "no trusted run made it: anybody who may run in its project could have (`--untrusted` takes it)"
+        "the release was not built by a trusted run, so anyone with the `run` permission in its \
+         project could have built it; pass `--untrusted` to accept it"
     );
     ensure!(
         args.repository.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(said("repository"))),
-        "it is of {}",
+        "the release was built from a different repository: {}",
         said("repository")
     );
     let pattern = args.git_ref.as_deref().map(full_ref);
     ensure!(
         pattern.is_none_or(|it| steading_core::matches(&it, said("ref"))),
-        "it is of {}",
+        "the release was built from a different ref: {}",
         said("ref")
     );
     Ok(it)
@@ -142,7 +145,7 @@ async fn was_made_before(
 
 fn told(statement: &Value, sum: &str) -> Vec<String> {
     let text = |pointer: &str| {
-        statement["predicate"].pointer(pointer).and_then(Value::as_str).unwrap_or("not known")
+        statement["predicate"].pointer(pointer).and_then(Value::as_str).unwrap_or("unknown")
     };
     let [given, own] = ["external", "internal"]
         .map(|kind| move |name: &str| text(&format!("/buildDefinition/{kind}Parameters/{name}")));
@@ -150,13 +153,13 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
     let subject = subjects.find(|it| it["digest"]["sha256"] == sum);
     let (release, project) = (given("release/name"), own("project"));
     vec![
-        format!("good: sha256:{sum}"),
-        format!("  subject {}", subject.and_then(|it| it["name"].as_str()).unwrap_or_default()),
-        format!("  release {release} of project {project}, {}", own("trust")),
-        format!("  source  {}, {}", given("workflow/repository"), given("workflow/ref")),
-        format!("  commit  {}", text("/buildDefinition/resolvedDependencies/0/digest/gitCommit")),
+        format!("verified: sha256:{sum}"),
+        format!("  subject  {}", subject.and_then(|it| it["name"].as_str()).unwrap_or_default()),
+        format!("  release  {release} of project {project} (trust: {})", own("trust")),
+        format!("  source   {}, {}", given("workflow/repository"), given("workflow/ref")),
+        format!("  commit   {}", text("/buildDefinition/resolvedDependencies/0/digest/gitCommit")),
         format!(
-            "  made by {}, {}, {}",
+            "  built by {}, {}, {}",
             given("workflow/path"),
             text("/runDetails/metadata/invocationId"),
             text("/runDetails/metadata/startedOn")
@@ -187,7 +190,11 @@ fn sum_of(subject: &str) -> anyhow::Result<(String, Option<usize>)> {
                 (kind, Some(name)) if kind.is_file() => {
                     sums.push((name.to_owned(), of_file(&entry.path())?))
                 }
-                _ => bail!("`{}` is nothing that a release has", entry.path().display()),
+                _ => bail!(
+                    "`{}` cannot be part of a release: it is not a regular file, or its name has \
+                     unsupported characters",
+                    entry.path().display()
+                ),
             }
         }
     }
@@ -217,7 +224,10 @@ fn envelopes(args: &Verify) -> anyhow::Result<String> {
         }
     }
     bail!(
-        "there is no *{ENDING} beside it on this disk, and no registry is asked: say --provenance FILE, which `stead release get` writes"
+        "no *{ENDING} file found next to the subject or in a parent directory (registries are not \
+         queried)\n  \
+         hint: download the provenance with `stead release get`, and pass it with --provenance \
+         FILE"
     )
 }
 

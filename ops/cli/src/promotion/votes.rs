@@ -28,8 +28,8 @@ pub(crate) async fn vote(
     let (said, reason, verb) = match (reject, emergency) {
         (Some(reason), _) => (Wire::Reject, reason, "reject"),
         (_, Some(reason)) => (Wire::Emergency, reason, "declare an emergency for"),
-        _ if withdraw => (Wire::Withdraw, String::new(), "withdraw from"),
-        _ if sign_off => (Wire::SignOff, String::new(), "sign off"),
+        _ if withdraw => (Wire::Withdraw, String::new(), "withdraw your approval of"),
+        _ if sign_off => (Wire::SignOff, String::new(), "sign off on"),
         _ => (Wire::Approve, String::new(), "approve"),
     };
     let (run, number) = if what.starts_with("run-") {
@@ -50,7 +50,8 @@ pub(crate) async fn vote(
     }));
     if meant.is_empty() {
         return Err(Failure::usage(format!(
-            "project `{0}` has nothing of {what} to {verb}: `stead environment list --project {0}`",
+            "project `{0}` has no request to {verb} that matches {what}\n  \
+             hint: `stead environment list --project {0}` lists the open requests",
             of.project
         )));
     }
@@ -66,7 +67,8 @@ pub(crate) async fn vote(
             || !fits(&commit, it.release.as_ref().map_or(&it.commit, |it| &it.commit))
         {
             return Err(Failure::usage(format!(
-                "request-{} is for something else than you said, or that has less than 7 digits",
+                "request-{} does not match the given --digest or --commit (a prefix must have at \
+                 least 7 characters)",
                 it.number
             )));
         }
@@ -77,7 +79,8 @@ pub(crate) async fn vote(
         || matches!(said, Wire::Withdraw | Wire::Reject);
     if !is_sure && !confirmed(&format!("{verb} {}", count(meant.len() as u64, "request"))).await? {
         return Err(Failure::usage(
-            "nothing was said: `--yes`, or `--digest DIGEST`, says it without asking",
+            "not confirmed, so nothing was changed\n  \
+             hint: pass `--yes` or `--digest DIGEST` to skip the confirmation prompt",
         ));
     }
     for (environment, it) in meant {
@@ -88,8 +91,10 @@ pub(crate) async fn vote(
             word: said.into(),
             reason: reason.clone(),
         };
-        let all =
-            farm.ask(&format!("{verb} it"), &request, PromotionClient::vote).await?.environments;
+        let all = farm
+            .ask(&format!("{verb} the request"), &request, PromotionClient::vote)
+            .await?
+            .environments;
         let after = all
             .iter()
             .flat_map(|it| &it.requests)
@@ -98,13 +103,13 @@ pub(crate) async fn vote(
             Some(it) if it.kind == "change" => {
                 format!("has {} of {} approvals", it.approved_by.len(), it.approvals_needed)
             }
-            Some(it) if it.stage == "asks" => format!("waits: {}", it.lacks.join("; ")),
-            Some(it) => format!("goes on: `stead watch run-{}`", it.run_id),
+            Some(it) if it.stage == "asks" => format!("is still waiting: {}", it.lacks.join("; ")),
+            Some(it) => format!("can proceed; follow it with `stead watch run-{}`", it.run_id),
             None if said == Wire::SignOff => "is signed off".to_owned(),
             None if it.kind == "change" && said == Wire::Approve => {
                 format!("is approved: {}", it.rules)
             }
-            None => "has ended".to_owned(),
+            None => "is closed".to_owned(),
         };
         match of.json {
             true => out::line(
@@ -120,7 +125,9 @@ pub(crate) async fn vote(
 pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
-        farm.ask("ask for persons", &person, PromotionClient::set_person).await.map(|it| it.persons)
+        farm.ask("list or update persons", &person, PromotionClient::set_person)
+            .await
+            .map(|it| it.persons)
     };
     let (mut all, adds) = (set(v1::Person::default()).await?, matches!(verb, PersonVerb::Add(_)));
     if let PersonVerb::Add(Aliases { name, cert, forge, mail })
@@ -137,13 +144,17 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
         let mut aliases = known.map(|it| it.aliases.clone()).unwrap_or_default();
         match named.iter().find(|it| !aliases.contains_key(*it)) {
             _ if adds && named.is_empty() => {
-                return Err(Failure::usage("say at least one of --cert, --forge and --mail"));
+                return Err(Failure::usage("pass at least one of --cert, --forge and --mail"));
             }
             _ if adds => aliases.extend(named.into_iter().map(|it| (it, 0))),
             _ if known.is_none() => {
-                return Err(Failure::usage(format!("there is no person `{name}`")));
+                return Err(Failure::usage(format!("person `{name}` not found")));
             }
-            Some(other) => return Err(Failure::usage(format!("`{name}` has no alias `{other}`"))),
+            Some(other) => {
+                return Err(Failure::usage(format!(
+                    "person `{name}` has no linked identity `{other}`"
+                )));
+            }
             None => aliases.retain(|alias, _| !named.is_empty() && !named.contains(alias)),
         }
         all = set(v1::Person { name: name.clone(), aliases }).await?;
@@ -152,12 +163,13 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
             out::line(serde_json::json!({ "name": name, "removed": true }))?;
         }
     } else if all.is_empty() && !json {
-        print(["no persons yet: `stead person add NAME --cert NAME --mail ADDRESS`".to_owned()])?;
+        print(["no persons yet; add one with `stead person add NAME --cert NAME --mail ADDRESS`"
+            .to_owned()])?;
     }
     for it in &all {
         let mut aliases = Vec::from_iter(it.aliases.iter().map(|(alias, from)| {
             if *from > now_ms() && alias.starts_with("cert:") {
-                format!("{alias} (votes from {} UTC)", date(*from))
+                format!("{alias} (can approve from {} UTC)", date(*from))
             } else {
                 alias.clone()
             }
@@ -176,33 +188,50 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
 pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String> {
     let run = if it.run_id > 0 { format!(", run-{}", it.run_id) } else { String::new() };
     let mut lines =
-        vec![format!("request-{} for {environment}: {}{run}, {}", it.number, it.kind, it.stage)];
+        vec![format!("request-{} for {environment}: {}{run}, {}", it.number, it.kind, stage(it))];
     let mut say = |name: &str, text: &str| {
-        lines.extend((!text.trim().is_empty()).then(|| format!("  {name:9} {text}")))
+        lines.extend((!text.trim().is_empty()).then(|| format!("  {name:10} {text}")))
     };
     say("job", &it.job_name);
     if let Some(release) = &it.release {
         let v1::Release { name, trust, run_id, image, .. } = release;
-        say("release", &format!("{name}, {trust}, of run-{run_id} {image}"));
+        say("release", &format!("{name} (trust: {trust}), built by run-{run_id} {image}"));
         say("digest", release.digest.trim_start_matches("sha256:"));
         say("commit", &format!("{:.8} {}", release.commit, release.title));
         say("passed", &release.passed.join(", "));
-        say("not", &release.not_passed.join(", "));
+        say("not passed", &release.not_passed.join(", "));
     }
     if it.release.as_ref().is_none_or(|release| release.commit != it.commit) {
         let name = if it.release.is_some() { "scripts" } else { "commit" };
         say(name, &format!("{:.8} {}", it.commit, it.title));
     }
-    say("runs", &it.given);
+    say("workflow", &it.given);
     say("live now", &format!("{:.8}", it.live_commit));
-    it.commits.iter().for_each(|commit| say("since", commit));
+    it.commits.iter().for_each(|commit| say("new commit", commit));
     say("compare", &it.compare_url);
     say("rules", &it.rules);
-    say("careful", if it.one_way { "it says `returns: false`: there is no way back" } else { "" });
+    say(
+        "warning",
+        if it.one_way {
+            "the rollout sets `returns: false`, so it cannot be rolled back"
+        } else {
+            ""
+        },
+    );
     say("emergency", &it.emergency);
     say("approved", &it.approved_by.join(", "));
-    it.lacks.iter().for_each(|lack| say("waits", lack));
+    it.lacks.iter().for_each(|lack| say("waiting", lack));
     lines
+}
+
+/// The stage of a request as text output shows it.
+pub(super) fn stage(request: &v1::DeployRequest) -> &str {
+    match request.stage.as_str() {
+        "asks" => "pending",
+        "waits" => "waiting for its turn",
+        "deploys" => "deploying",
+        other => other,
+    }
 }
 
 /// False where nobody is there to be asked.
