@@ -49,10 +49,13 @@ pub enum ActionCacheError {
     #[error(transparent)]
     Io(#[from] FileError),
     /// Upload them first.
-    #[error("{} blobs that the result names are not in the store, the first is `{}`", .0.len(), .0[0])]
+    #[error(
+        "the store is missing {} of the blobs that the action result references, including `{}`",
+        .0.len(), .0[0]
+    )]
     Incomplete(Vec<Digest>),
     /// The sender's mistake.
-    #[error("the result is malformed: {0}")]
+    #[error("invalid action result: {0}")]
     Malformed(String),
 }
 
@@ -80,7 +83,7 @@ impl ActionCache {
     /// [`ActionCacheError::Io`] where its folder cannot be made.
     pub fn open(store: &Store) -> Result<Self, ActionCacheError> {
         let dir = store.dir().join("actions");
-        fs::create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
+        fs::create_dir_all(&dir).map_err(|source| io_error("create", &dir, source))?;
         let counts = Mutex::new(vec![None; 256]);
         let shared = Arc::new(Inner { dir, counts });
         Ok(Self { shared, store: store.clone(), syncs: store.is_durable() })
@@ -281,7 +284,7 @@ impl ActionCache {
 pub(crate) fn check_size(result: &reapi::ActionResult) -> Result<(), ActionCacheError> {
     let size = prost::Message::encoded_len(result);
     if size > RESULT_BYTES_MAX {
-        let why = format!("it has {size} bytes, at most {RESULT_BYTES_MAX} are allowed");
+        let why = format!("its size of {size} bytes exceeds the limit of {RESULT_BYTES_MAX}");
         return Err(ActionCacheError::Malformed(why));
     }
     Ok(())
@@ -322,7 +325,7 @@ pub(crate) fn named_blobs(
     for directory in &result.output_directories {
         let at = |why| malformed(format!("output directory `{}`: {why}", directory.path));
         if directory.tree_digest.is_none() && directory.root_directory_digest.is_none() {
-            return Err(at("it has no digest".to_owned()));
+            return Err(at("missing digest".to_owned()));
         }
         if let Some(digest) = &directory.tree_digest {
             let digest = tree::wire_digest(Some(digest)).map_err(at)?;

@@ -366,6 +366,6 @@ fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
 /// What a server has need not be here too: a full disk does not keep anything from it.
 fn note_lost_copy(kept: Result<(), StoreError>) {
     if let Err(error) = kept {
-        tracing::debug!(%error, "no copy of a blob is kept here");
+        tracing::debug!(%error, "cannot store a local copy of a blob");
     }
 }

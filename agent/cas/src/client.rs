@@ -25,7 +25,7 @@ const LOCAL: &str = "local";
 pub enum ActionsError {
     #[error(transparent)]
     Local(#[from] ActionCacheError),
-    #[error("the action cache says: {} ({})", .0.message(), .0.code())]
+    #[error("action cache request failed: {} ({})", .0.message(), .0.code())]
     Remote(Box<tonic::Status>),
 }
 

@@ -97,7 +97,9 @@ impl Door {
         actions: &Actions,
         opening: Opening,
     ) -> Result<Self, ActionCacheError> {
-        let no_store = || ActionCacheError::Malformed("a door wants a store".to_owned());
+        let no_store = || {
+            ActionCacheError::Malformed("the cache proxy requires a local blob store".to_owned())
+        };
         let store = blobs.local().ok_or_else(no_store)?.clone();
         let own = match actions {
             // A tool waits for each of thousands.
@@ -177,7 +179,7 @@ impl Door {
             let connection = connections.spawn(async move {
                 let serve = |stream| server.serve_connection(TokioIo::new(stream), answer);
                 if let Err(error) = corked::over(stream, serve).await {
-                    tracing::debug!(%error, "a tool's connection broke");
+                    tracing::debug!(%error, "connection from a build tool failed");
                 }
             });
             open.push_back((connection, uses));
@@ -222,13 +224,15 @@ impl Lock {
     fn check(&self, instance: &str, writes: bool) -> Result<(), Status> {
         if !self.fits(instance.as_bytes()) {
             let hint = format!(
-                "the instance name is to be the door's token, `${TOKEN_VARIABLE}` in a job"
+                "invalid token: set the instance name to the cache proxy's token \
+                 (`${TOKEN_VARIABLE}` in a job)"
             );
             return Err(Status::unauthenticated(hint));
         }
         match writes && !self.writes {
             true => Err(Status::permission_denied(
-                "this job only reads: it gets secrets, or its `cache-mode` says so. `cache-mode: write` changes that",
+                "the cache is read-only for this job because of its `cache-mode` or because it \
+                 receives secrets; set `cache-mode: write` to allow writes",
             )),
             false => Ok(()),
         }

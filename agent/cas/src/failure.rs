@@ -21,22 +21,22 @@ pub enum BlobsError {
     Tree(#[from] TreeError),
     /// Gone everywhere: whatever made them has to make them again.
     #[error(
-        "the farm lacks {} of the blobs, the first is `{}`: evicted for room, lost, or \
-         corrupt and removed; submit again", .0.len(), .0[0]
+        "the farm is missing {} of the required blobs (evicted, lost or corrupt), including `{}`; \
+         submit the run again", .0.len(), .0[0]
     )]
     Missing(Vec<Digest>),
-    #[error("the bytes that came are not those of `{0}`")]
+    #[error("the downloaded data does not match digest `{0}`")]
     Corrupt(Digest),
     #[error("{}: {} ({})", who_says(.0), .0.message(), .0.code())]
     Remote(Box<tonic::Status>),
-    #[error("the cache server's answer makes no sense: {0}")]
+    #[error("invalid response from the cache server: {0}")]
     Answer(&'static str),
-    #[error("the cache server's answer makes no sense")]
+    #[error("invalid response from the cache server")]
     Convert(#[from] ConvertError),
     #[error("cannot read a blob")]
     Read(#[source] io::Error),
     /// The caller's mistake.
-    #[error("there is no local store to bring blobs into")]
+    #[error("cannot download blobs without a local blob store")]
     NoStore,
 }
 
@@ -44,7 +44,7 @@ pub enum BlobsError {
 fn who_says(status: &tonic::Status) -> &'static str {
     match std::error::Error::source(status) {
         Some(_) => "the connection to the coordinator failed",
-        None => "the cache server says",
+        None => "the cache server returned an error",
     }
 }
 

@@ -73,7 +73,7 @@ struct Count {
 impl Count {
     /// Reads a message behind which there are `rest` bytes.
     fn until(&mut self, bytes: &mut impl Buf, rest: usize, shape: Shape) -> Result<(), String> {
-        const CUT: &str = "it breaks off";
+        const CUT: &str = "the message is truncated";
         let bad = |error: prost::DecodeError| error.to_string();
         if shape.is_empty() {
             bytes.advance(bytes.remaining() - rest);
@@ -87,7 +87,8 @@ impl Count {
                     self.seen += usize::from(matches!(field, List(..)));
                     if self.seen > self.max {
                         return Err(format!(
-                            "its lists have more than {} entries: divide it",
+                            "the message has more than {} entries in its repeated fields; split \
+                             it into smaller messages",
                             self.max
                         ));
                     }

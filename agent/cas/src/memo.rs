@@ -113,7 +113,7 @@ impl Memo {
             return;
         }
         if let Err(error) = self.write(path) {
-            tracing::warn!(path = %path.display(), %error, "cannot remember what files hashed to");
+            tracing::warn!(path = %path.display(), %error, "cannot save the file hash cache");
         }
     }
 
@@ -139,9 +139,9 @@ impl Memo {
 
 fn parse(bytes: &[u8]) -> Result<HashMap<String, (FileStamp, Digest)>, DecodeError> {
     let (body, sum) =
-        bytes.split_last_chunk::<32>().ok_or(DecodeError::Invalid("memory of hashes"))?;
+        bytes.split_last_chunk::<32>().ok_or(DecodeError::Invalid("file hash cache"))?;
     if blake3::hash(body).as_bytes() != sum || !body.starts_with(MAGIC) {
-        return Err(DecodeError::Invalid("memory of hashes"));
+        return Err(DecodeError::Invalid("file hash cache"));
     }
     let mut reader = Reader::new(&body[MAGIC.len()..]);
     let count = u64::decode(&mut reader)?;

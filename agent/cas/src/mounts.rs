@@ -14,7 +14,7 @@ use crate::sys;
 
 /// Why a folder cannot be removed.
 #[derive(Debug, thiserror::Error)]
-#[error("something is mounted at `{path}`: run `umount {path}` as root, then try again")]
+#[error("`{path}` is a mount point; run `umount {path}` as root, then try again")]
 struct Mounted {
     path: String,
     #[source]

@@ -72,8 +72,7 @@ impl Pieces {
         let Some([_, length @ ..]) = self.first::<PREFIX_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(length) as usize;
         if length > MESSAGE_BYTES_MAX {
-            let why =
-                format!("a message has {length} bytes, at most {MESSAGE_BYTES_MAX} are taken");
+            let why = format!("message of {length} bytes exceeds the limit of {MESSAGE_BYTES_MAX}");
             return Err(Status::out_of_range(why));
         }
         let length = PREFIX_BYTES + length;

@@ -138,7 +138,8 @@ impl RemoteBlobs {
                 tracing::warn!(
                     after_s,
                     why,
-                    "a transfer broke off: the line is bad, or the coordinator has gone"
+                    "a transfer was interrupted: the network is unreliable or the coordinator is \
+                     down"
                 );
                 since = None;
             }

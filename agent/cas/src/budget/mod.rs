@@ -120,12 +120,12 @@ impl Books {
         let held = self.held.get(payer).copied().unwrap_or_default();
         let then = Weight { blobs: held.blobs + more.blobs, other: held.other + more.other };
         if then.other > payer.bytes_max() {
-            return Err(busy("too many calls of yours are under way here: try again"));
+            return Err(busy("too many concurrent requests from this client; try again"));
         }
         let kept = if held.blobs == 0 { 0 } else { self.kept };
         if more.blobs > 0 && kept + held.blobs + more.blobs.max(GAP_BYTES_MIN) > self.free {
             self.tell();
-            return Err(busy("too many blobs are on their way here: try again"));
+            return Err(busy("too many blob transfers in progress; try again"));
         }
         self.free -= more.blobs;
         self.held.insert(payer.clone(), then);
@@ -149,7 +149,8 @@ impl Books {
             tracing::warn!(
                 has_most,
                 mib = held.blobs >> 20,
-                "transfers wait for memory: if the line and the object store could do more, raise `transfer_bytes_max`"
+                "transfers are waiting for memory; raise `transfer_bytes_max` if the network and \
+                 the object store have spare capacity"
             );
             self.told = Some(Instant::now());
         }

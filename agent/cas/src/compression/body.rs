@@ -97,7 +97,9 @@ impl Messages {
             trailers.as_ref().and_then(Frame::trailers_ref).and_then(Status::from_header_map);
         let is_cut = std::mem::take(&mut self.come).has_remaining();
         match is_cut && status.is_none_or(|it| it.code() == Code::Ok) {
-            true => Err(Status::unavailable("the call ended within a message: try again")),
+            true => {
+                Err(Status::unavailable("the stream ended in the middle of a message; try again"))
+            }
             false => Ok(trailers),
         }
     }
@@ -152,7 +154,8 @@ fn expand(mut message: Pieces) -> Result<Pieces, Status> {
     match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), bytes_max) {
         Ok(plain) => Ok(framed(false, plain)),
         Err(error) => Err(Status::invalid_argument(format!(
-            "a message is not zstd of at most {bytes_max} bytes ({error}): send it as it is"
+            "cannot decompress a zstd message within the limit of {bytes_max} bytes ({error}); \
+             send it uncompressed"
         ))),
     }
 }

@@ -89,9 +89,11 @@ impl Client {
         match Status::from_header_map(&head.headers).map(|it| it.code()) {
             None => self.0.lock().is_offered = accepts(&head.headers),
             Some(Code::Unimplemented) if was_compressed => {
-                tracing::info!("a coordinator takes no zstd: uploads go as they are for a while");
+                tracing::info!(
+                    "a coordinator does not support zstd; temporarily sending uploads uncompressed"
+                );
                 self.0.lock().refused_at = Some(Instant::now());
-                return Status::unavailable("an older coordinator answers now: try again")
+                return Status::unavailable("this coordinator does not support zstd; try again")
                     .into_http();
             }
             Some(_) => (),

@@ -61,8 +61,11 @@ impl Door {
     pub(super) async fn answer_keyed(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, mut body) = request.into_parts();
         if !token_of(&head.headers).is_some_and(|token| self.lock.fits(&token)) {
-            let mut answer =
-                text(StatusCode::UNAUTHORIZED, "text/plain", "not this door's token\n");
+            let mut answer = text(
+                StatusCode::UNAUTHORIZED,
+                "text/plain",
+                "missing or invalid cache proxy token\n",
+            );
             let challenge = HeaderValue::from_static("Basic realm=\"steading\"");
             answer.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
             return answer;
@@ -71,7 +74,11 @@ impl Door {
             Some((*tool, head.uri.path().strip_prefix(path)?))
         };
         let Some((tool, key)) = PATHS.iter().find_map(of) else {
-            return text(StatusCode::NOT_FOUND, "text/plain", "no tool's cache is at this path\n");
+            return text(
+                StatusCode::NOT_FOUND,
+                "text/plain",
+                "no build tool cache is served at this path\n",
+            );
         };
         let plain = |status| text(status, "text/plain", "");
         let (scope, action) = (self.lock.scope(tool).name, digest_of(FUNCTION, key.as_bytes()));
@@ -94,7 +101,11 @@ impl Door {
             ("GET" | "HEAD", ..) if self.lock.reads && key != PROBE => {
                 let found = self.get(&scope, &action, head.method == Method::HEAD).await;
                 let failed = |error: &ActionCacheError| {
-                    tracing::warn!(tool, why = in_one_line(error), "taken for a miss")
+                    tracing::warn!(
+                        tool,
+                        why = in_one_line(error),
+                        "cache lookup failed; treating it as a miss"
+                    )
                 };
                 found
                     .inspect_err(failed)
@@ -105,7 +116,7 @@ impl Door {
             ("GET" | "HEAD", ..) => plain(StatusCode::NOT_FOUND),
             ("PUT", ..) if self.lock.writes && key != PROBE => {
                 if let Err(error) = self.put(&scope, &action, &head.headers, &mut body).await {
-                    tracing::warn!(tool, why = in_one_line(&error), "an entry is not kept");
+                    tracing::warn!(tool, why = in_one_line(&error), "cannot store a cache entry");
                     self.farm.iter().for_each(|farm| farm.lose(in_one_line(&error)));
                 }
                 plain(StatusCode::OK)
@@ -181,8 +192,10 @@ impl Door {
         while let Some(bytes) = next(body).await? {
             piece.extend_from_slice(&bytes);
             if writer.written() + piece.len() as u64 > bytes_max {
-                let why =
-                    format!("it has more than {bytes_max} bytes, half of this machine's store");
+                let why = format!(
+                    "the entry exceeds {bytes_max} bytes, half the size of this machine's blob \
+                     store"
+                );
                 return Err(ActionCacheError::Malformed(why));
             }
             if piece.len() >= PIECE_BYTES {
@@ -216,8 +229,9 @@ fn token_of(headers: &HeaderMap) -> Option<Vec<u8>> {
 }
 
 async fn next(body: &mut Incoming) -> Result<Option<Bytes>, ActionCacheError> {
-    let broke =
-        |why: &dyn std::fmt::Display| ActionCacheError::Malformed(format!("it broke off: {why}"));
+    let broke = |why: &dyn std::fmt::Display| {
+        ActionCacheError::Malformed(format!("the upload was interrupted: {why}"))
+    };
     let frame = tokio::time::timeout(IDLE_MAX, body.frame()).await.map_err(|late| broke(&late))?;
     let frame = frame.transpose().map_err(|error| broke(&error))?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))

@@ -179,13 +179,16 @@ async fn a_door_sends_no_more_than_it_may() {
     }
     opened.door.drained().await;
     let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
-    assert_eq!((kept, lost, trouble.unwrap().as_str()), (2, 1, "more is put than one job may"));
+    assert_eq!(
+        (kept, lost, trouble.unwrap().as_str()),
+        (2, 1, "the job exceeded its cache upload limit")
+    );
 
     let opened = farm.door(2_000).await;
     assert_eq!(opened.ask("PUT", "/gradle/d", BEARER, &"d".repeat(3_000)).await.0, 200);
     opened.door.drained().await;
     let Fared { lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
-    assert_eq!((lost, trouble.unwrap().as_str()), (1, "more is put than one job may"));
+    assert_eq!((lost, trouble.unwrap().as_str()), (1, "the job exceeded its cache upload limit"));
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ pub struct Tool {
 }
 
 const GRADLE: &str =
-    "// Takes org.gradle.caching=true in ~/.gradle/gradle.properties, or --build-cache.
+    "// Requires org.gradle.caching=true in ~/.gradle/gradle.properties, or --build-cache.
 gradle.settingsEvaluated { settings ->
     settings.buildCache.remote(HttpBuildCache) {
         url = 'http://{address}/gradle/'
@@ -182,7 +182,7 @@ impl Tool {
 
     /// Where its lines belong.
     pub fn place(&self) -> &'static str {
-        self.file.map_or("its environment", |(file, _)| file)
+        self.file.map_or("the tool's environment", |(file, _)| file)
     }
 
     /// Its configuration, for a shell or its file. The token has no `'`.

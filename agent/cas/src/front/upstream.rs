@@ -52,9 +52,9 @@ const LARGE_BYTES_MIN: u64 = 16 << 20;
 const UPLOADS_AT_ONCE: usize = 4;
 const RESULTS_AT_ONCE: usize = 32;
 
-const TOO_MUCH: &str = "more is put than one job may";
+const TOO_MUCH: &str = "the job exceeded its cache upload limit";
 const TOO_FAST: &str =
-    "more is put than the farm takes in time, or than half of this machine's store holds";
+    "pending uploads exceeded the upload queue's limits or half of this machine's blob store";
 
 /// How a door fared with its farm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -216,7 +216,7 @@ impl Upstream {
             }
         };
         let fetched = self.insist(late, Box::pin(fetch)).await;
-        fetched.ok_or(OriginError::Busy("the farm does not answer"))?
+        fetched.ok_or(OriginError::Busy("the farm is not responding"))?
     }
 
     pub(crate) async fn action(&self, key: Key) -> Option<ActionEntry> {
@@ -374,10 +374,10 @@ impl Upstream {
             () = late => {
                 // It is there, and serves what is small.
                 if self.blobs.is_busy() {
-                    self.trouble("the farm has too many transfers under way".to_owned());
+                    self.trouble("the farm has too many transfers in progress".to_owned());
                     return None;
                 }
-                "the farm does not answer in time".to_owned()
+                "the request to the farm timed out".to_owned()
             }
         };
         self.rest();

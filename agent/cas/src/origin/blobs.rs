@@ -129,7 +129,7 @@ impl Origin {
         });
         synced.await.map_err(|error| OriginError::Setting {
             place: at.display().to_string(),
-            why: format!("it cannot be synced: {error}"),
+            why: format!("cannot sync to disk: {error}"),
         })
     }
 
@@ -265,7 +265,7 @@ impl Origin {
         }
         if hasher.finish() != *digest {
             let aborted = parts.abort().await;
-            aborted.map_err(|source| object_error("give up", &path, source))?;
+            aborted.map_err(|source| object_error("abort the upload of", &path, source))?;
             store.discard(function, digest, &file);
             return Ok(false);
         }
@@ -294,10 +294,18 @@ impl Origin {
         digest: &Digest,
     ) -> Result<(), OriginError> {
         if self.reads_right(function, digest).await? {
-            tracing::error!(%digest, origin = self.place(), "a sound blob was read wrong once");
-            return Err(OriginError::Busy("a read gave other bytes than the next"));
+            tracing::error!(
+                %digest,
+                origin = self.place(),
+                "a read returned corrupt data, but the stored blob is intact"
+            );
+            return Err(OriginError::Busy("two reads of the same blob returned different data"));
         }
-        tracing::error!(%digest, origin = self.place(), "removed a corrupt blob of the origin");
+        tracing::error!(
+            %digest,
+            origin = self.place(),
+            "removed a corrupt blob from the object store"
+        );
         self.0.known.remove(self.key(function, digest));
         self.doubt();
         self.remove(&self.blob_path(function, digest)).await?;

@@ -138,7 +138,8 @@ impl Origin {
                 return Err(OriginError::Busy(sweep::OVERTAKEN));
             }
             let key = steading_base::random_bytes();
-            let key = key.map_err(|_| OriginError::Busy("the kernel gives no random bytes"))?;
+            let key =
+                key.map_err(|_| OriginError::Busy("cannot get random bytes from the kernel"))?;
             next = (purpose == Purpose::Collect).then(|| List { key, marks: Vec::new() });
         }
         let (origin, pardons) = (self.clone(), sweep::Pardons::default());
@@ -160,7 +161,7 @@ impl Origin {
         let path = self.path([FOLDER, "clock"]);
         self.write(&path, Bytes::new()).await?;
         let found = self.0.objects.head(&path).await;
-        Ok(found.map_err(|source| object_error("look for", &path, source))?.last_modified.into())
+        Ok(found.map_err(|source| object_error("stat", &path, source))?.last_modified.into())
     }
 }
 

@@ -62,7 +62,9 @@ impl Origin {
             Ok(put) => {
                 self.0.epoch.see(put.e_tag);
             }
-            Err(error) => tracing::debug!(%error, "the origin takes no new epoch"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot write a new epoch marker to the object store");
+            }
         }
     }
 }

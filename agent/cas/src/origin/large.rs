@@ -37,7 +37,7 @@ impl Origin {
     ) -> Result<impl Stream<Item = Result<Bytes, OriginError>> + Unpin + use<>, OriginError> {
         let (origin, path) = (self.clone(), self.path(name.iter().copied()));
         let found = self.0.objects.head(&path).await;
-        let size = found.map_err(|source| object_error("look for", &path, source))?.size;
+        let size = found.map_err(|source| object_error("stat", &path, source))?.size;
         Ok(Box::pin(stream::iter((0..size).step_by(PART_BYTES)).then(move |from| {
             let (origin, path) = (origin.clone(), path.clone());
             async move { origin.range(&path, from..size.min(from + PART_BYTES as u64)).await }

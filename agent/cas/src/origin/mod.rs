@@ -72,29 +72,29 @@ const DIR_MODE: u32 = 0o750;
 pub enum OriginError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the origin cannot {what} `{path}`")]
+    #[error("cannot {what} `{path}` in the object store")]
     Object {
         what: &'static str,
         path: String,
         #[source]
         source: Box<Cause>,
     },
-    #[error("the origin `{place}` cannot be used: {why}")]
+    #[error("cannot use object store `{place}`: {why}")]
     Setting { place: String, why: String },
     /// Another directory under the same path, or one that is not mounted.
     #[error(
-        "the origin `{place}` does not know cluster `{cluster}`: all coordinators must see the \
-         same directory or bucket, and it has to be mounted before they start. If it is lost for good, see \
-         runbooks/not-ready.md"
+        "object store `{place}` has no record of cluster `{cluster}`: all coordinators must use \
+         the same directory or bucket, and it must be mounted before they start; if it is \
+         permanently lost, see ops/runbooks/not-ready.md"
     )]
     NotShared { place: String, cluster: String },
     /// It was the group's, and what stands there now is not.
-    #[error("the origin `{place}` is not there any more: is it still mounted?")]
+    #[error("object store `{place}` has disappeared; check that it is still mounted")]
     NotMounted { place: String },
     /// Worth another try.
-    #[error("the origin cannot do that now: {0}")]
+    #[error("temporary object store failure: {0}")]
     Busy(&'static str),
-    #[error("the object `{path}` of the origin is damaged or gone: see the runbook on the cache")]
+    #[error("object `{path}` in the object store is corrupt or missing; see ops/runbooks/cache.md")]
     Damaged { path: String },
 }
 
@@ -144,7 +144,7 @@ impl Origin {
         let place = dir.display().to_string();
         let unusable = |why: String| OriginError::Setting { place: dir.display().to_string(), why };
         let made = std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
-        made.map_err(|error| unusable(format!("it cannot be made: {error}")))?;
+        made.map_err(|error| unusable(format!("cannot create the directory: {error}")))?;
         let objects = object_store::local::LocalFileSystem::new_with_prefix(dir)
             .map_err(|error| unusable(error.to_string()))?
             .with_fsync(true);
@@ -162,8 +162,8 @@ impl Origin {
         let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
         // Not `#[cfg]`: so every build compiles all that is ours.
         if !cfg!(feature = "buckets") {
-            let why = "this program was built without buckets: name a directory, or build it \
-                       with the feature `buckets`";
+            let why = "this binary was built without buckets; use a directory, or rebuild with \
+                       the `buckets` feature";
             return Err(unusable(why.to_owned()));
         }
         let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
@@ -303,7 +303,7 @@ impl Origin {
         if written.elapsed().is_ok_and(|age| age >= USE_SAVE)
             && let Err(error) = self.write(&path, bytes.clone()).await
         {
-            tracing::debug!(%error, "it is not noted that a result was used");
+            tracing::debug!(%error, "cannot update the last-used time of an action result");
         }
         Ok(Some(bytes))
     }
@@ -424,7 +424,7 @@ impl Origin {
         match again(|| self.0.objects.head(path)).await {
             Ok(meta) => Ok(Some(meta)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(source) => Err(object_error("look for", path, source)),
+            Err(source) => Err(object_error("stat", path, source)),
         }
     }
 }

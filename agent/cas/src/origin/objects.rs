@@ -30,7 +30,7 @@ impl Origin {
     pub fn refusal(&self) -> Option<String> {
         let refused = self.0.refused.lock().clone().map(|(_, at, why)| (at, why));
         let hangs = self.0.hangs.lock().clone();
-        let hangs = hangs.map(|(path, at)| (at, format!("the write of `{path}` hangs")));
+        let hangs = hangs.map(|(path, at)| (at, format!("writing `{path}` has stalled")));
         let mut both = refused.into_iter().chain(hangs);
         both.find(|(at, _)| at.elapsed() < REFUSAL_KEPT).map(|(_, why)| why)
     }
@@ -51,14 +51,14 @@ impl Origin {
         let mut read = std::pin::pin!(read);
         loop {
             let Ok(done) = tokio::time::timeout(HANGS_AFTER, &mut read).await else {
-                note(format!("the read of `{path}` hangs"));
+                note(format!("reading `{path}` has stalled"));
                 continue;
             };
             match &done {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {
                     self.0.unread.lock().take_if(|(unread, ..)| unread == path);
                 }
-                Err(_) => note(format!("the read of `{path}` failed: see the coordinator's log")),
+                Err(_) => note(format!("cannot read `{path}`; see the coordinator's log")),
             }
             return done;
         }

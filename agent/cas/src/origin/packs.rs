@@ -168,7 +168,7 @@ impl Origin {
         }
         if good.len() < pack.blobs as usize && self.packs_now(function).await?.contains(&pack) {
             let lost = pack.blobs as usize - good.len();
-            tracing::error!(%pack, lost, origin = self.place(), "a pack is corrupt or gone");
+            tracing::error!(%pack, lost, origin = self.place(), "blob pack is corrupt or missing");
             self.repack(function, good.clone(), &[pack]).await?;
         }
         Ok(good)
@@ -257,7 +257,7 @@ impl Origin {
             std::fs::write(copy, index)
         };
         if let Err(error) = off_thread(write).await {
-            tracing::debug!(%error, %pack, "no copy of an index is kept");
+            tracing::debug!(%error, %pack, "cannot store a local copy of a pack index");
         }
     }
 

@@ -144,7 +144,7 @@ impl Origin {
                 return Ok(found);
             }
         }
-        Err(OriginError::Busy("a blob goes from one pack to the next"))
+        Err(OriginError::Busy("the blob kept moving between packs during the read"))
     }
 
     async fn read_loose(

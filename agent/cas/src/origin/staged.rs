@@ -31,7 +31,7 @@ impl Origin {
         let Some(dir) = self.0.dir.clone() else { return Ok(0) };
         let failed = |error: io::Error| OriginError::Setting {
             place: self.0.place.clone(),
-            why: format!("it cannot be swept: {error}"),
+            why: format!("cannot remove leftover temporary files: {error}"),
         };
         let mut left: Vec<PathBuf> = folders.iter().map(|folder| dir.join(folder)).collect();
         let now = off_thread(move || tempfile::tempfile_in(dir)?.metadata()?.modified());

@@ -63,7 +63,7 @@ async fn a_write_that_hangs_is_told_until_it_ends() {
     let origin = Origin::over(Arc::new(ThrottledStore::new(InMemory::new(), slow)), "");
     let write = || origin.put_object(&["a"], Bytes::new());
     assert!(tokio::time::timeout(minute / 2, write()).await.is_err());
-    assert_eq!(origin.refusal().as_deref(), Some("the write of `a` hangs"));
+    assert_eq!(origin.refusal().as_deref(), Some("writing `a` has stalled"));
     write().await.unwrap();
     assert_eq!(origin.refusal(), None);
 }
@@ -75,7 +75,7 @@ async fn a_read_that_hangs_is_told_until_it_ends() {
     let slow = ThrottleConfig { wait_get_per_call: minute, ..ThrottleConfig::default() };
     let origin = Origin::over(Arc::new(ThrottledStore::new(InMemory::new(), slow)), "");
     assert!(tokio::time::timeout(minute / 2, origin.object(&["a"])).await.is_err());
-    assert_eq!(origin.read_failure().as_deref(), Some("the read of `a` hangs"));
+    assert_eq!(origin.read_failure().as_deref(), Some("reading `a` has stalled"));
     origin.object(&["a"]).await.unwrap();
     assert_eq!(origin.read_failure(), None);
 }

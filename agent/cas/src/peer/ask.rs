@@ -42,7 +42,7 @@ pub enum Trouble {
 
 impl From<io::Error> for Trouble {
     fn from(error: io::Error) -> Self {
-        tracing::debug!(%error, "a connection to another agent fails");
+        tracing::debug!(%error, "connection to a peer agent failed");
         match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::EMFILE | Errno::ENFILE | Errno::EADDRNOTAVAIL) => Self::Own,
             _ => Self::Unreachable,
@@ -52,7 +52,7 @@ impl From<io::Error> for Trouble {
 
 impl From<StoreError> for Trouble {
     fn from(error: StoreError) -> Self {
-        tracing::debug!(%error, "a blob of another agent is not kept");
+        tracing::debug!(%error, "cannot store a blob received from a peer agent");
         if matches!(error, StoreError::Mismatch { .. }) { Self::WrongBytes } else { Self::Own }
     }
 }

@@ -144,7 +144,7 @@ async fn send_blob(
     function: DigestFunction,
     digest: &Digest,
 ) -> io::Result<()> {
-    let tell = |error: &dyn Error| tracing::warn!(%digest, %error, "cannot read a blob to lend");
+    let tell = |error: &dyn Error| tracing::warn!(%digest, %error, "cannot read a blob for a peer");
     if digest.size <= PIECE_BYTES {
         if let Ok(Some(bytes)) = store.get(function, digest).inspect_err(|it| tell(it)) {
             return send(line, HERE, &bytes).await;

@@ -86,7 +86,7 @@ impl Batch {
             match frame?.into_data() {
                 Ok(data) if bytes.remaining() + data.len() > MESSAGE_BYTES_MAX => {
                     return Err(Status::out_of_range(format!(
-                        "a batch has more than {MESSAGE_BYTES_MAX} bytes"
+                        "the batch response exceeds {MESSAGE_BYTES_MAX} bytes"
                     )));
                 }
                 Ok(data) => bytes.push(data),
@@ -98,7 +98,7 @@ impl Batch {
             (Ok(0), Ok(length)) if length as usize == bytes.remaining() => {
                 Self::of_at_most(asked, bytes).map_err(|error| Status::internal(error.to_string()))
             }
-            _ => Err(Status::internal("the answer is not one message without compression")),
+            _ => Err(Status::internal("the response is not a single uncompressed message")),
         }
     }
 
@@ -126,13 +126,13 @@ impl Batch {
                 Code::Ok if digest_of(function, &blob.data) == digest => Some(blob.data),
                 Code::Ok => return Err(BlobsError::Corrupt(digest)),
                 Code::NotFound => None,
-                code => return Err(Status::new(code, "a blob of a batch").into()),
+                code => return Err(Status::new(code, "cannot read a blob in the batch").into()),
             };
             got.insert(digest, bytes);
         }
         let of = |digest: &Digest| match got.get(digest) {
             Some(bytes) => Ok((*digest, bytes.clone())),
-            None => Err(BlobsError::Answer("a batch lacks a blob that was asked for")),
+            None => Err(BlobsError::Answer("a requested blob is missing from the batch")),
         };
         digests.iter().map(of).collect()
     }
@@ -148,7 +148,7 @@ fn of_http(status: StatusCode) -> Status {
         429 | 502..=504 => Code::Unavailable,
         _ => Code::Unknown,
     };
-    Status::new(code, format!("an answer with HTTP's {status} has no status of gRPC"))
+    Status::new(code, format!("received HTTP {status} without a gRPC status"))
 }
 
 #[cfg(test)]

@@ -164,7 +164,9 @@ impl RemoteBlobs {
         }
         let committed = answer?.into_inner().committed_size;
         if u64::try_from(committed) != Ok(digest.size) {
-            return Err(BlobsError::Answer("the server took fewer bytes than the blob has"));
+            return Err(BlobsError::Answer(
+                "the committed size does not match the size of the blob",
+            ));
         }
         Ok(())
     }

@@ -104,7 +104,9 @@ impl Guarded {
     ) -> Result<Opened, Status> {
         let spaces = self.access.spaces(sender, checked(instance)?, wish).await?;
         let mut fronts = spaces.into_iter().map(|space| self.front.of(space));
-        let first = fronts.next().ok_or_else(|| Status::internal("a right names no space"))?;
+        let first = fronts
+            .next()
+            .ok_or_else(|| Status::internal("the access check returned no cache namespace"))?;
         Ok(Opened { first, others: fronts.collect() })
     }
 
@@ -172,7 +174,7 @@ impl Opened {
 pub(super) fn checked(instance: &str) -> Result<&str, Status> {
     if instance.len() > INSTANCE_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
-            "the instance name has {} bytes, at most {INSTANCE_BYTES_MAX} are allowed",
+            "the instance name is too long: {} bytes, the limit is {INSTANCE_BYTES_MAX}",
             instance.len()
         )));
     }

@@ -40,7 +40,7 @@ impl Service for ActionCacheService {
         let action = required("action_digest", request.action_digest.as_ref())?;
         let found = self.guarded.result(&sender, &request.instance_name, function, &action).await?;
         let Some((front, mut entry)) = found else {
-            return Err(Status::not_found(format!("no result of action `{action}` is known")));
+            return Err(Status::not_found(format!("no cached result for action `{action}`")));
         };
         request.inline_output_files.sort_unstable();
         let inlined = inlined(&request, &entry.result);
@@ -71,7 +71,7 @@ impl Service for ActionCacheService {
             .ok_or_else(|| Status::invalid_argument("`action_result` is missing"))?;
         for file in result.output_files.iter().filter(|file| !file.contents.is_empty()) {
             if wire_digest(file.digest.as_ref()).ok() != Some(digest_of(function, &file.contents)) {
-                let why = format!("the `contents` of `{}` are not those of its digest", file.path);
+                let why = format!("the `contents` of `{}` do not match its digest", file.path);
                 return Err(Status::invalid_argument(why));
             }
         }
@@ -86,8 +86,9 @@ impl Service for ActionCacheService {
         };
         if hermetic_only && (property("isolation"), property("network")) != ("enforced", "none") {
             return Err(Status::permission_denied(format!(
-                "a run that is not trusted writes to `{instance}` only what was executed in the \
-                 enforced sandbox without a network, and action `{action}` does not say so"
+                "cannot write action `{action}` to `{instance}`: runs that are not trusted may \
+                 only write actions whose platform properties declare the enforced sandbox and no \
+                 network"
             )));
         }
         let (isolation, written_ms) = (property("isolation").to_owned(), now_ms());
@@ -106,13 +107,13 @@ impl Results for ActionCacheService {
         let (_, sender, request) = request.into_parts();
         let scopes = self.guarded.access.reads(&sender, checked(&request.instance_name)?).await?;
         if request.action_digests.len() > FOUND_AT_ONCE {
-            let why = format!("at most {FOUND_AT_ONCE} results may be asked for at once");
+            let why = format!("a request may ask for at most {FOUND_AT_ONCE} results");
             return Err(Status::invalid_argument(why));
         }
         let wanted: Result<Vec<Digest>, _> =
             request.action_digests.iter().map(|action| action.parse()).collect();
-        let mut wanted =
-            wanted.map_err(|why| Status::invalid_argument(format!("`action_digests`: {why}")))?;
+        let mut wanted = wanted
+            .map_err(|why| Status::invalid_argument(format!("invalid `action_digests`: {why}")))?;
         let mut results = Vec::new();
         for scope in scopes {
             let mut found = self.guarded.results(&scope).find(&scope.name, wanted.clone()).await?;

@@ -52,7 +52,7 @@ impl Named {
     fn actions(&self) -> Result<(DigestFunction, Vec<Digest>), Status> {
         // BuildStream asks so whether the service is there, and takes any other answer for no.
         if self.uris.is_empty() || self.uris.len() > URIS_MAX {
-            return Err(Status::invalid_argument(format!("want 1 to {URIS_MAX} `uris`")));
+            return Err(Status::invalid_argument(format!("expected 1 to {URIS_MAX} `uris`")));
         }
         let function = digest_function(self.function)?;
         let mut qualifiers: Vec<_> =
@@ -94,7 +94,10 @@ impl AssetService {
                 return Ok((Some(google_rpc::Status::default()), uri.clone(), digest));
             }
         }
-        let (code, message) = (Code::NotFound as i32, "no such asset was pushed".to_owned());
+        let (code, message) = (
+            Code::NotFound as i32,
+            "asset not found; this server only returns assets that were pushed to it".to_owned(),
+        );
         Ok((Some(google_rpc::Status { code, message, details: Vec::new() }), String::new(), None))
     }
 

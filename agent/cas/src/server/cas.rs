@@ -133,21 +133,21 @@ impl ContentAddressableStorage for CasService {
         &self,
         _request: Request<reapi::SplitBlobRequest>,
     ) -> Result<Response<reapi::SplitBlobResponse>, Status> {
-        Err(Status::unimplemented("blobs are not split here"))
+        Err(Status::unimplemented("blob splitting is not supported"))
     }
 
     async fn splice_blob(
         &self,
         _request: Request<reapi::SpliceBlobRequest>,
     ) -> Result<Response<reapi::SpliceBlobResponse>, Status> {
-        Err(Status::unimplemented("blobs are not spliced here"))
+        Err(Status::unimplemented("blob splicing is not supported"))
     }
 
     async fn register_chunk_mapping(
         &self,
         _request: Request<Streaming<reapi::RegisterChunkMappingRequest>>,
     ) -> Result<Response<reapi::RegisterChunkMappingResponse>, Status> {
-        Err(Status::unimplemented("blobs are not spliced here"))
+        Err(Status::unimplemented("blob splicing is not supported"))
     }
 
     type GetChunkMappingStream = BoxStream<reapi::GetChunkMappingResponse>;
@@ -156,7 +156,7 @@ impl ContentAddressableStorage for CasService {
         &self,
         _request: Request<reapi::GetChunkMappingRequest>,
     ) -> Result<Response<Self::GetChunkMappingStream>, Status> {
-        Err(Status::unimplemented("blobs are not split here"))
+        Err(Status::unimplemented("blob splitting is not supported"))
     }
 }
 
@@ -164,7 +164,8 @@ fn check_batch(bytes: u64) -> Result<(), Status> {
     let max = BATCH_BYTES_MAX as u64;
     if bytes > max + BATCH_SLACK_BYTES {
         return Err(Status::invalid_argument(format!(
-            "the batch has {bytes} bytes, at most {max} are allowed: stream larger blobs"
+            "batch of {bytes} bytes exceeds the limit of {max}; use the ByteStream API for large \
+             blobs"
         )));
     }
     Ok(())
@@ -202,12 +203,14 @@ fn check_blob(
     request: &reapi::batch_update_blobs_request::Request,
 ) -> Result<Digest, Status> {
     if request.compressor != reapi::compressor::Value::Identity as i32 {
-        return Err(Status::invalid_argument("blobs of a batch are not compressed here"));
+        return Err(Status::invalid_argument(
+            "compressed blobs are not supported in batch requests",
+        ));
     }
     let digest = required("digest", request.digest.as_ref())?;
     let actual = digest_of(function, &request.data);
     if actual != digest {
-        let why = format!("the bytes are those of `{actual}`, not of `{digest}`");
+        let why = format!("digest mismatch: expected `{digest}`, found `{actual}`");
         return Err(Status::invalid_argument(why));
     }
     Ok(digest)
@@ -288,7 +291,7 @@ fn page_token(token: &str) -> Result<usize, Status> {
     if token.is_empty() {
         return Ok(0);
     }
-    token.parse().map_err(|_| Status::invalid_argument("`page_token` is not one of this server's"))
+    token.parse().map_err(|_| Status::invalid_argument("invalid `page_token`"))
 }
 
 fn pages(

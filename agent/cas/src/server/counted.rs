@@ -69,7 +69,7 @@ async fn counted(request: Request<Body>, shape: Shape) -> Result<Request<Body>, 
     if let Some(mut message) = whole.clone().filter(|it| it.first() == Some([0])) {
         message.advance(PREFIX_BYTES);
         let bytes = lists::weigh(message, shape, MESSAGE_BYTES_MAX)
-            .map_err(|why| Status::invalid_argument(format!("the request is not taken: {why}")))?;
+            .map_err(|why| Status::invalid_argument(format!("invalid request: {why}")))?;
         room_for(&head.extensions, bytes as u64).await?;
     }
     let frames = whole.unwrap_or(come).into_each().map(|it| Ok::<_, Infallible>(Frame::data(it)));

@@ -99,7 +99,8 @@ fn pieces(message: BatchReadBlobsResponse) -> Result<Vec<Bytes>, Status> {
     let length = message.encoded_len();
     if length > MESSAGE_BYTES_MAX {
         let why = format!(
-            "the answer has {length} bytes, at most {MESSAGE_BYTES_MAX} are sent: ask for fewer blobs"
+            "response of {length} bytes exceeds the limit of {MESSAGE_BYTES_MAX}; request fewer \
+             blobs"
         );
         return Err(Status::out_of_range(why));
     }

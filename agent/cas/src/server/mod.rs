@@ -91,7 +91,7 @@ fn required(field: &'static str, digest: Option<&reapi::Digest>) -> Result<Diges
 }
 
 fn not_found(digest: &Digest) -> Status {
-    Status::not_found(format!("blob `{digest}` is not here"))
+    Status::not_found(format!("blob `{digest}` not found"))
 }
 
 /// When it was said last that the disk is full, seconds since the epoch, and for how long that does.
@@ -108,18 +108,18 @@ impl From<StoreError> for Status {
                 // Of a full disk each try would say the same, into a log on it.
                 let now_s = since_epoch().as_secs();
                 if !is_full(source) || now_s >= FULL_TOLD_S.load(Relaxed) + FULL_PAUSE_S {
-                    tracing::error!(%error, cause = %source, "the blob store failed");
+                    tracing::error!(%error, cause = %source, "blob store operation failed");
                     if is_full(source) {
                         FULL_TOLD_S.store(now_s, Relaxed);
                     }
                 }
                 match is_full(source) {
                     true => out_of_order(Self::resource_exhausted(
-                        "the server's disk is full: free some of it",
+                        "the server's disk is full; free up disk space on the server",
                     )),
                     // So that who knows other servers asks those.
                     false => out_of_order(Self::unavailable(
-                        "the server's blob store failed: see its log",
+                        "the server's blob store failed; see the server's log",
                     )),
                 }
             }
@@ -143,16 +143,20 @@ impl From<OriginError> for Status {
         match error {
             OriginError::Store(error) => error.into(),
             OriginError::Object { ref source, .. } => {
-                tracing::error!(%error, cause = steading_base::in_one_line(source), "the origin failed");
+                tracing::error!(
+                    %error,
+                    cause = steading_base::in_one_line(source),
+                    "object store operation failed"
+                );
                 metrics::counter!("steading_object_store_failures_total").increment(1);
                 let status = match of_the_system(source) {
                     _ if is_full(source) => Self::resource_exhausted(
-                        "the directory where the farm keeps its blobs is full: free some of it",
+                        "the farm's object store is full; free up disk space there",
                     ),
                     Some(cause) => Self::unavailable(format!("{error}: {cause}")),
-                    None => {
-                        Self::unavailable("the origin cannot be reached: see the coordinator's log")
-                    }
+                    None => Self::unavailable(
+                        "cannot reach the object store; see the coordinator's log",
+                    ),
                 };
                 if source.lasts() { out_of_order(status) } else { status }
             }
@@ -161,7 +165,7 @@ impl From<OriginError> for Status {
             | OriginError::NotShared { .. }
             | OriginError::Damaged { .. }
             | OriginError::NotMounted { .. } => {
-                tracing::error!(%error, "the origin failed");
+                tracing::error!(%error, "object store operation failed");
                 Self::unavailable(error.to_string())
             }
         }
@@ -192,11 +196,11 @@ impl From<ActionCacheError> for Status {
             ActionCacheError::Store(error) => error.into(),
             ActionCacheError::Origin(error) => error.into(),
             ActionCacheError::Io(FileError { ref source, .. }) => {
-                tracing::error!(%error, cause = %source, "the action cache failed");
-                Self::internal("the server's action cache failed: see its log")
+                tracing::error!(%error, cause = %source, "action cache operation failed");
+                Self::internal("the server's action cache failed; see the server's log")
             }
             ActionCacheError::Incomplete(_) => {
-                Self::failed_precondition(format!("{error}: upload them first"))
+                Self::failed_precondition(format!("{error}; upload them first"))
             }
             ActionCacheError::Malformed(_) => Self::invalid_argument(error.to_string()),
         }

@@ -43,7 +43,7 @@ impl Resource {
 
 fn bad(name: &str, want: &str) -> Status {
     let name: String = name.chars().take(300).collect();
-    Status::invalid_argument(format!("`{name}` is not a resource name: want `{want}`"))
+    Status::invalid_argument(format!("invalid resource name `{name}`: expected `{want}`"))
 }
 
 /// Finds the last place where a blob's name can start: what is before it is the

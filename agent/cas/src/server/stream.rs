@@ -165,7 +165,7 @@ impl ByteStream for ByteStreamService {
         let max = store.bytes_max();
         if resource.digest.size > max {
             return Err(Status::invalid_argument(format!(
-                "the blob has {} bytes, and the whole store has room for {max}",
+                "blob of {} bytes exceeds the store's total capacity of {max} bytes",
                 resource.digest.size
             )));
         }
@@ -173,7 +173,9 @@ impl ByteStream for ByteStreamService {
         let (mut message, mut shelf) = (first, None);
         loop {
             if !message.resource_name.is_empty() && message.resource_name != name {
-                return Err(Status::invalid_argument("the resource name changes in mid-stream"));
+                return Err(Status::invalid_argument(
+                    "the resource name changed in the middle of the stream",
+                ));
             }
             if u64::try_from(message.write_offset) != Ok(upload.received) {
                 return Err(wrong_offset(message.write_offset, upload.received));
@@ -193,7 +195,7 @@ impl ByteStream for ByteStreamService {
                 _ if waiting.is_some() => {
                     return Ok(Response::new(WriteResponse { committed_size }));
                 }
-                _ => return Err(Status::aborted("another call goes on with this upload")),
+                _ => return Err(Status::aborted("another request has taken over this upload")),
             };
         }
         let committed_size = message.write_offset + message.data.len() as i64;
@@ -201,7 +203,7 @@ impl ByteStream for ByteStreamService {
         let goes_further = opened.first.goes_further() || !opened.others.is_empty();
         if goes_further && !opened.hold(resource.function, resource.digest).await? {
             return Err(Status::unavailable(
-                "the blob went away before it was durable: send it again",
+                "the blob was removed before it was stored durably; upload it again",
             ));
         }
         Ok(Response::new(WriteResponse { committed_size }))
@@ -267,13 +269,14 @@ impl ByteStreamService {
 
 fn wrong_offset(offset: i64, received: u64) -> Status {
     Status::invalid_argument(format!(
-        "`write_offset` is {offset}, but {received} bytes are here: ask QueryWriteStatus"
+        "`write_offset` is {offset}, but the server has received {received} bytes; call \
+         QueryWriteStatus to get the offset"
     ))
 }
 
 fn broken(error: io::Error) -> Status {
     tracing::error!(%error, "cannot set up zstd");
-    Status::internal("the server cannot set up zstd: see its log")
+    Status::internal("the server cannot set up zstd; see the server's log")
 }
 
 /// Which bytes of a blob a read wants.
@@ -290,7 +293,7 @@ impl Span {
         let limit = u64::try_from(request.read_limit)
             .map_err(|_| Status::invalid_argument("`read_limit` is negative"))?;
         if resource.zstd && limit != 0 {
-            return Err(Status::invalid_argument("a compressed read has no `read_limit`"));
+            return Err(Status::invalid_argument("`read_limit` must be 0 for a compressed read"));
         }
         if from > size {
             return Err(Status::out_of_range(format!(
@@ -319,7 +322,7 @@ impl Reading {
     fn step(mut self) -> Result<(Vec<u8>, Option<Self>), Status> {
         let failed = |error: io::Error| {
             tracing::error!(%error, "cannot read a blob");
-            Status::internal("the server cannot read the blob: see its log")
+            Status::internal("the server cannot read the blob; see the server's log")
         };
         let want = (self.until - self.offset).min(CHUNK_BYTES as u64) as usize;
         let mut data = vec![0; want];
@@ -333,7 +336,7 @@ impl Reading {
         if done && self.hasher.take().is_some_and(|hasher| hasher.finish() != self.digest) {
             self.store.discard(self.function, &self.digest, &self.file);
             return Err(Status::data_loss(format!(
-                "blob `{}` was corrupt, and is gone",
+                "blob `{}` was corrupt and has been removed",
                 self.digest
             )));
         }
@@ -388,6 +391,8 @@ impl Upload {
 fn not_zstd(error: io::Error) -> Status {
     match error.downcast::<StoreError>() {
         Ok(error) => error.into(),
-        Err(error) => Status::invalid_argument(format!("the stream is not zstd: {error}")),
+        Err(error) => {
+            Status::invalid_argument(format!("the stream is not valid zstd data: {error}"))
+        }
     }
 }

@@ -139,7 +139,8 @@ fn list_into(
             continue;
         }
         if depth >= SUBMODULE_DEPTH_MAX {
-            let message = format!("submodules are nested deeper than {SUBMODULE_DEPTH_MAX}");
+            let message =
+                format!("submodules are nested more than {SUBMODULE_DEPTH_MAX} levels deep");
             return Err(SourceError::Git { command: "status", dir: inner, message });
         }
         let prefix = format!("{prefix}{path}/");

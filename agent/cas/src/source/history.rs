@@ -149,7 +149,7 @@ impl Taking<'_> {
         if self.git.run("rev-parse", &["--verify", "--quiet", &exists]).is_err() {
             return Err(self
                 .git
-                .failed("rev-parse", format!("there is no commit `{}`", self.commit)));
+                .failed("rev-parse", format!("commit `{}` not found", self.commit)));
         }
         let cut = self.cut.lines().map(str::to_owned).collect();
         let refs = self.refs()?;

@@ -89,7 +89,7 @@ impl Memory {
         text.push_str("\nend\n");
         // In one piece, for another process may read it.
         if let Err(error) = steading_base::replace(path, text.as_bytes()) {
-            tracing::debug!(path = %path.display(), %error, "packs are not remembered");
+            tracing::debug!(path = %path.display(), %error, "cannot save the Git pack list");
         }
     }
 

@@ -71,7 +71,7 @@ pub struct Source {
 /// Why no snapshot could be taken.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    #[error("the source `{path}` cannot be read")]
+    #[error("cannot read source directory `{path}`")]
     Dir {
         path: PathBuf,
         #[source]
@@ -81,12 +81,12 @@ pub enum SourceError {
     Tree(#[from] TreeError),
     #[error("`git {command}` failed in `{dir}`: {message}")]
     Git { command: &'static str, dir: PathBuf, message: String },
-    #[error("git's input cannot be written into a temporary folder")]
+    #[error("cannot write input for git to a temporary directory")]
     Scratch {
         #[source]
         source: io::Error,
     },
-    #[error("the folder cannot be walked")]
+    #[error("cannot list the files in the source directory")]
     Walk(#[source] ignore::Error),
 }
 
@@ -230,7 +230,7 @@ fn is_below(path: &str, folder: &str) -> bool {
 
 /// Looks at what is listed: the tree without its regular files, and those.
 fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceError> {
-    let io_error = |path: &str, source: Errno| tree::io_error("look at", dir.join(path), source);
+    let io_error = |path: &str, source: Errno| tree::io_error("stat", dir.join(path), source);
     let root = sys::open_root(dir).map_err(|source| io_error("", source))?;
     let (mut folder, mut wanted) = (Folder::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
@@ -269,7 +269,9 @@ fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceEr
             (SFlag::S_IFDIR, Listed::Entry { .. }) => (),
             (SFlag::S_IFREG, Listed::Folder) => (),
             // Left by something that runs: it would be of no use elsewhere.
-            (kind, _) => tracing::warn!("left out of the source: {}", unsupported(kind, path)),
+            (kind, _) => {
+                tracing::warn!("omitted from the source snapshot: {}", unsupported(kind, path))
+            }
         }
     }
     Ok((folder, wanted))

@@ -161,7 +161,10 @@ impl<'a> Git<'a> {
             return Err(self.failed(command, said.trim().to_owned()));
         }
         if let Some(folder) = said.lines().find_map(|line| line.strip_prefix(CLOSED)) {
-            tracing::warn!("left out of the source: {folder}; open it, or name it in `.gitignore`");
+            tracing::warn!(
+                "omitted from the source snapshot: cannot open directory {folder}; make it \
+                 readable or add it to `.gitignore`"
+            );
         }
         Ok(output.stdout)
     }

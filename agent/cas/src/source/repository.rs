@@ -115,22 +115,23 @@ pub fn lay_out(
     let folders = parts.directories.iter().map(|node| (&node.name, node.digest.as_ref()));
     let folder = |name: &str| {
         let found = folders.clone().find(|(known, _)| *known == name);
-        let (_, digest) = found.ok_or_else(|| malformed("a folder of a repository is missing"))?;
+        let (_, digest) =
+            found.ok_or_else(|| malformed("a directory of the Git repository is missing"))?;
         wire_digest(digest).map_err(|why| malformed(&why))
     };
     let there = || folders.clone().filter_map(|(name, _)| Depth::from_name(name));
     let depth = there().find(|depth| *depth == head.depth);
     let depth = depth.or_else(|| there().max_by_key(|depth| depth.rank()));
-    let depth = depth.ok_or_else(|| malformed("no history is in it"))?;
+    let depth = depth.ok_or_else(|| malformed("the Git repository has no history"))?;
 
-    let is_folder = dest.kind(".git".as_ref()).map_err(failed("look at"))? == Some(Kind::Folder);
+    let is_folder = dest.kind(".git".as_ref()).map_err(failed("stat"))? == Some(Kind::Folder);
     // Submodules that this checkout leaves alone have their repositories there.
     match is_folder {
         true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
         false => remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }
     .map_err(failed("remove"))?;
-    let make = |path: &str| dest.make_beneath(Path::new(path), owner).map_err(failed("make"));
+    let make = |path: &str| dest.make_beneath(Path::new(path), owner).map_err(failed("create"));
     let git = make(".git")?;
     let options = Materialize { owner, ..Materialize::WRITABLE };
     materialize_in(store, &folder(OBJECTS)?, &make(".git/objects")?, &options)?;
@@ -150,11 +151,11 @@ pub fn lay_out(
     put(&git, "HEAD", refs.head.as_bytes(), owner).map_err(failed("write"))?;
 
     let index = parts.files.iter().find(|node| node.name == INDEX);
-    let index = index.ok_or_else(|| malformed("it has no index"))?;
+    let index = index.ok_or_else(|| malformed("the Git repository has no index"))?;
     let index = wire_digest(index.digest.as_ref()).map_err(|why| malformed(&why))?;
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
     let filtered_s = index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
-        .ok_or_else(|| malformed("its index is none"))?;
+        .ok_or_else(|| malformed("the Git index is invalid"))?;
     // Only an index of a later second keeps git from comparing them, with a filter that it may lack.
     let later = UNIX_EPOCH + Duration::from_secs(filtered_s.min(u32::MAX.into())) + NEXT_SECOND;
     if let Ok(wait) = later.duration_since(SystemTime::now()) {

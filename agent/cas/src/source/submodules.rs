@@ -119,13 +119,13 @@ pub fn lay_out_submodules(
     };
     let mut lacking = Vec::new();
     let list = wire_digest(list.digest.as_ref()).ok().filter(|it| it.size <= LIST_BYTES_MAX);
-    let list = list.ok_or_else(|| malformed("its list of submodules is too long"))?;
+    let list = list.ok_or_else(|| malformed("the submodule list is too long"))?;
     let list = store.get(FUNCTION, &list)?.ok_or(TreeError::Missing(list))?;
     for (number, line) in
         String::from_utf8_lossy(&list).split_terminator('\0').take(SUBMODULES_MAX).enumerate()
     {
         let [commit, level, path] = Vec::from_iter(line.splitn(3, ' '))[..] else {
-            return Err(malformed("its list of submodules is none"));
+            return Err(malformed("the submodule list is invalid"));
         };
         // It lay in one that was emptied.
         let Ok(folder) = dest.beneath(Path::new(&*os(path))) else { continue };

@@ -62,7 +62,7 @@ impl Shared {
             && let Ok(new) = open_dir(&path)
             && (!self.options.durable || nix::unistd::syncfs(&new).is_ok())
         {
-            tracing::warn!(path = %path.display(), "a folder of the store was removed, and is made anew");
+            tracing::warn!(path = %path.display(), "re-created a missing blob store directory");
             *folder = Arc::new(new);
         }
     }

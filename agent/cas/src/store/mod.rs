@@ -85,13 +85,13 @@ pub enum StoreError {
     #[error(transparent)]
     Io(#[from] FileError),
     /// The sender's mistake.
-    #[error("the bytes are those of `{actual}`, not of `{expected}`")]
+    #[error("digest mismatch: expected `{expected}`, found `{actual}`")]
     Mismatch { expected: Digest, actual: Digest },
     /// The sender's mistake.
-    #[error("more bytes than the {size} that the digest names")]
+    #[error("the data is longer than the {size} bytes that its digest declares")]
     TooLong { size: u64 },
     /// The file's fault: somebody writes to it.
-    #[error("`{path}` changes while it is read: wait until it is written, then try again")]
+    #[error("`{path}` changed while it was being read; try again when nothing is writing to it")]
     Changing { path: PathBuf },
 }
 
@@ -164,7 +164,7 @@ impl Store {
         make_dir(dir)?;
         // It may have been made by others, for all to enter.
         fs::set_permissions(dir, fs::Permissions::from_mode(0o700))
-            .map_err(|source| io_error("close to others", dir, source))?;
+            .map_err(|source| io_error("restrict the permissions of", dir, source))?;
         let (blobs, tmp) = (dir.join("blobs"), dir.join("tmp"));
         make_dir(&blobs)?;
         for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
@@ -457,11 +457,11 @@ pub(crate) fn io_error(
 /// readable through the store.
 fn make_dir(path: &Path) -> Result<(), StoreError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|source| io_error("make the folder", path, source))
+    made.map_err(|source| io_error("create directory", path, source))
 }
 
 fn open_dir(path: &Path) -> Result<OwnedFd, StoreError> {
-    crate::sys::open_root(path).map_err(|source| io_error("open the folder", path, source))
+    crate::sys::open_root(path).map_err(|source| io_error("open directory", path, source))
 }
 
 /// Removes what a killed process left.
@@ -469,7 +469,7 @@ fn sweep(tmp: &Path) -> Result<(), StoreError> {
     if fs::read_dir(tmp).is_ok_and(|mut left| left.next().is_none()) {
         return Ok(());
     }
-    if_there(fs::remove_dir_all(tmp)).map_err(|source| io_error("sweep out", tmp, source))?;
+    if_there(fs::remove_dir_all(tmp)).map_err(|source| io_error("clean up", tmp, source))?;
     make_dir(tmp)
 }
 

@@ -187,7 +187,7 @@ impl Store {
                 Ok(file) => file.is_some(),
                 Err(error) => {
                     // Whoever asks puts it again, or gets it elsewhere.
-                    tracing::warn!(%digest, %error, "cannot look at a blob");
+                    tracing::warn!(%digest, %error, "cannot open a blob");
                     false
                 }
             },

@@ -156,7 +156,7 @@ pub(super) fn evict(shared: &Shared) {
         tracing::warn!(
             bytes,
             bytes_max,
-            "the store is larger than it may be: what is left is pinned or in use"
+            "the blob store exceeds its size limit, but all remaining blobs are pinned or in use"
         );
     }
 }

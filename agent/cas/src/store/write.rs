@@ -127,7 +127,7 @@ impl Store {
         ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
     ) -> Result<Digest, E> {
         for _ in 0..READ_TRIES {
-            let size = file.metadata().map_err(|source| io_error("look at", path, source))?.len();
+            let size = file.metadata().map_err(|source| io_error("stat", path, source))?.len();
             let digest = if size <= SMALL_FILE_BYTES {
                 let mut bytes = Vec::with_capacity(size as usize + 1);
                 // One byte more than was promised shows that the file grows.
@@ -148,7 +148,7 @@ impl Store {
             if let Some(digest) = digest {
                 return Ok(digest);
             }
-            file.rewind().map_err(|source| io_error("read again", path, source))?;
+            file.rewind().map_err(|source| io_error("rewind", path, source))?;
         }
         Err(StoreError::Changing { path: path.to_owned() }.into())
     }
@@ -184,7 +184,7 @@ impl Store {
             }
         }
         let (mut tmp, digest) = self.with_room(size, || {
-            file.rewind().map_err(|source| io_error("read again", path, source))?;
+            file.rewind().map_err(|source| io_error("rewind", path, source))?;
             let mut tmp = self.tmp()?;
             let digest = copy_hashed(function, file, tmp.file(), size)
                 .map_err(|source| io_error("copy", path, source))?;
@@ -251,7 +251,7 @@ impl Store {
         let mode = Mode::from_bits_truncate(0o600);
         let file = shared
             .in_folders(|| nix::fcntl::openat(shared.folders.tmp(), name.as_str(), flags, mode))
-            .map_err(|source| io_error("write into", &shared.root.join("tmp"), source))?;
+            .map_err(|source| io_error("create a file in", &shared.root.join("tmp"), source))?;
         Ok(TmpFile { store: self.clone(), name, file: Some(File::from(file)), placed: false })
     }
 
@@ -278,9 +278,9 @@ impl Store {
             for (digest, tmp) in &mut staged {
                 tmp.close()?;
                 let path = self.blob_path(function, digest);
-                let made = tmp
-                    .rename(&path)
-                    .map_err(|source| io_error("put in place", &shared.path(&path), source))?;
+                let made = tmp.rename(&path).map_err(|source| {
+                    io_error("move a temporary file to", &shared.path(&path), source)
+                })?;
                 if durable {
                     // Batches are put side by side, and another one may just have made the folder.
                     let above = if are_many { usize::MAX } else { 1 + made };
@@ -290,7 +290,7 @@ impl Store {
             if durable {
                 let changed = Vec::from_iter(changed.iter().map(String::as_str));
                 durable::sync(&shared.folders.blobs(), &changed, 0)
-                    .map_err(|source| io_error("sync the folders of", &shared.root, source))?;
+                    .map_err(|source| io_error("sync the directories of", &shared.root, source))?;
             }
             // Last, so that nobody takes a blob for durable before it is.
             let mut index = shared.index();
@@ -367,7 +367,7 @@ impl TmpFile {
 
     /// Completes it.
     fn close(&mut self) -> Result<(), StoreError> {
-        self.close_with_mode(BLOB_MODE).map_err(|error| self.error("finish", error))
+        self.close_with_mode(BLOB_MODE).map_err(|error| self.error("finish writing", error))
     }
 
     fn close_with_mode(&mut self, mode: u32) -> Result<(), Errno> {

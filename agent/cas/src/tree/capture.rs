@@ -142,7 +142,7 @@ pub(super) fn capture_with(
         times: Times::new(),
         entries: 0,
     };
-    let about = nix::sys::stat::fstat(root).map_err(|source| io_error("look at", dir, source))?;
+    let about = nix::sys::stat::fstat(root).map_err(|source| io_error("stat", dir, source))?;
     walk.times.insert(String::new(), FileStamp::new(&about).mtime_ns);
     let above = options.patterns.above();
     let mut folder = match options.patterns.is_empty() {
@@ -245,7 +245,7 @@ impl Walk<'_> {
             Ok(stat) => stat,
             // Gone since the listing.
             Err(Errno::ENOENT) => return Ok(false),
-            Err(source) => return Err(self.error("look at", path, source)),
+            Err(source) => return Err(self.error("stat", path, source)),
         };
         let kind = sys::kind(&stat);
         let is_file = kind == SFlag::S_IFREG || kind == SFlag::S_IFLNK;
@@ -311,7 +311,7 @@ impl Walk<'_> {
     fn way(&self, folder: &OwnedFd, path: &str) -> Result<Way, TreeError> {
         let Some(ask) = self.following else { return Ok(Way::On) };
         let about = nix::sys::stat::fstat(folder);
-        let about = about.map_err(|source| self.error("look at", path, source))?;
+        let about = about.map_err(|source| self.error("stat", path, source))?;
         Ok(ask(&about, Some(folder)))
     }
 
@@ -321,7 +321,7 @@ impl Walk<'_> {
         match refuse(path, None, &mut target.as_bytes()) {
             Ok(false) => Ok(()),
             Ok(true) => Err(TreeError::Refused { path: path.to_owned() }),
-            Err(source) => Err(io_error("look at", self.dir.join(path), source)),
+            Err(source) => Err(io_error("stat", self.dir.join(path), source)),
         }
     }
 
@@ -338,7 +338,7 @@ pub(crate) fn read_link(
     dir: &Path,
 ) -> Result<Entry, TreeError> {
     let target = nix::fcntl::readlinkat(fd, &*os(name))
-        .map_err(|source| io_error("read the link", dir.join(path), source))?;
+        .map_err(|source| io_error("read symlink", dir.join(path), source))?;
     Ok(Entry::Symlink { target: text_of(target.as_bytes()).into_owned() })
 }
 

@@ -63,7 +63,7 @@ pub fn capture_followed(
 ///
 /// [`TreeError::Store`].
 pub fn capture_file(store: &Store, file: OwnedFd, path: &Path) -> Result<Entry, TreeError> {
-    let about = nix::sys::stat::fstat(&file).map_err(|source| io_error("look at", path, source))?;
+    let about = nix::sys::stat::fstat(&file).map_err(|source| io_error("stat", path, source))?;
     let ask = &|_: &mut dyn io::Read| Ok::<_, TreeError>(());
     let digest = store.put_open_file(FUNCTION, &mut File::from(file), path, ask)?;
     Ok(Entry::File(FileEntry::plain(digest, about.st_mode)))
@@ -147,7 +147,7 @@ impl Following<'_> {
         target: &Path,
         patterns: &Patterns,
     ) -> Result<Option<Entry>, TreeError> {
-        let failed = |source| io_error("follow the link", dir.path().join(path), source);
+        let failed = |source| io_error("follow symlink", dir.path().join(path), source);
         let top = place_of(dir.fd()).map_err(failed)?;
         let here = top.join(os(path));
         let here = here.parent().unwrap_or(Path::new("/"));

@@ -166,7 +166,7 @@ impl Hashing<'_> {
             .map_err(|source| error("open", source.into()))?;
         let mut file = File::from(fd);
         let look = |file: &File| {
-            nix::sys::stat::fstat(file).map_err(|source| error("look at", source.into()))
+            nix::sys::stat::fstat(file).map_err(|source| error("stat", source.into()))
         };
         let stat = look(&file)?;
         let before = FileStamp::new(&stat);

@@ -53,7 +53,7 @@ pub fn materialize(
     dest: &Path,
     options: &Materialize<'_>,
 ) -> Result<TreeSummary, TreeError> {
-    std::fs::create_dir_all(dest).map_err(|source| io_error("make", dest, source))?;
+    std::fs::create_dir_all(dest).map_err(|source| io_error("create", dest, source))?;
     let dest = Dir::open(dest).map_err(|source| io_error("open", dest, source))?;
     materialize_in(store, root, &dest, options)
 }
@@ -83,9 +83,10 @@ pub(super) fn write(
 ) -> Result<TreeSummary, TreeError> {
     let one_time = match (options.mode, options.mtime) {
         (MaterializeMode::ReadOnlyLower, _) => Some(FIXED_TIME_S * 1_000_000_000),
-        (MaterializeMode::Writable, Mtime::Now) => {
-            Some(dest.touch().map_err(|source| io_error("date", dest.path(), source))?)
-        }
+        (MaterializeMode::Writable, Mtime::Now) => Some(
+            dest.touch()
+                .map_err(|source| io_error("set the modification time of", dest.path(), source))?,
+        ),
         (MaterializeMode::Writable, Mtime::Each(_)) => None,
     };
     let work = Work {
@@ -110,7 +111,7 @@ pub(super) fn write(
     queue.folders.sort_unstable_by(|a, b| b.cmp(a));
     for (path, mode, time) in &queue.folders {
         work.finish_folder(path, *mode, *time)
-            .map_err(|source| io_error("finish", dest.path().join(path), source))?;
+            .map_err(|source| io_error("set the attributes of", dest.path().join(path), source))?;
     }
     Ok(TreeSummary { root: *root, files: queue.files, bytes: queue.bytes })
 }
@@ -247,7 +248,7 @@ impl Work<'_> {
             }
             let mode = self
                 .make_folder(&fd, &node.name)
-                .map_err(|source| self.error("make the folder", &below, source))?;
+                .map_err(|source| self.error("create directory", &below, source))?;
             let digest = wire_digest(node.digest.as_ref()).map_err(malformed)?;
             jobs.push(Job::Folder { path: below, digest, depth: depth + 1, mode });
         }
@@ -266,7 +267,7 @@ impl Work<'_> {
                 nix::unistd::symlinkat(&*os(&node.target), &fd, &*os(&node.name))
             })
             .and_then(|()| self.finish_link(&fd, &path, &node.name))
-            .map_err(|source| self.error("link", &join(&path, &node.name), source))?;
+            .map_err(|source| self.error("create symlink", &join(&path, &node.name), source))?;
             hand.files += 1;
         }
         self.files(&fd, &path, &message, 0, hand)?;
@@ -403,7 +404,9 @@ impl Work<'_> {
                     .replacing(fd, &node.name, || {
                         self.store.link(&entry.digest, entry.executable, fd, &node.name)
                     })
-                    .map_err(|source| self.error("link", &join(path, &node.name), source))?,
+                    .map_err(|source| {
+                        self.error("create hard link", &join(path, &node.name), source)
+                    })?,
             };
             match linked {
                 Linked::Yes => (),

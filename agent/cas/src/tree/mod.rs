@@ -149,27 +149,27 @@ pub enum TreeError {
     #[error("blob `{0}` is not in the store")]
     Missing(Digest),
     /// The sender's mistake.
-    #[error("`{digest}` is not a canonical directory: {why}")]
+    #[error("directory `{digest}` is malformed: {why}")]
     Malformed { digest: Digest, why: String },
-    #[error("`{path}` is a {what}, which no tree can hold: remove or exclude it")]
+    #[error("`{path}` is a {what}, which cannot be stored; remove or exclude it")]
     Unsupported { path: String, what: &'static str },
     /// By whoever asked for the capture.
-    #[error("`{path}` must not be put into the store")]
+    #[error("`{path}` is not allowed in the blob store")]
     Refused { path: String },
-    #[error("the tree is nested deeper than {DEPTH_MAX} folders at `{path}`")]
+    #[error("directories are nested more than {DEPTH_MAX} levels deep at `{path}`")]
     TooDeep { path: String },
-    #[error("the tree has more than {ENTRIES_MAX} entries")]
+    #[error("the directory tree has more than {ENTRIES_MAX} entries")]
     TooLarge,
     /// More than whoever asked for the capture wants.
-    #[error("its files have {mib} MiB, of which {mib_max} may be kept here")]
+    #[error("the files total {mib} MiB, which exceeds the limit of {mib_max} MiB")]
     Heavy { mib: u64, mib_max: u64 },
     #[error(
-        "links lead to more than {FOLLOWED_MAX} folders, for these lead to one another, the last \
-         one at `{path}`: exclude such folders, as by `!**/node_modules/**`, or pack them into one \
-         file, which keeps the links"
+        "followed symlinks to more than {FOLLOWED_MAX} directories, most recently at `{path}`; \
+         exclude directories that link to each other (for example with `!**/node_modules/**`), or \
+         put them in an archive, which preserves the symlinks"
     )]
     Followed { path: PathBuf },
-    #[error("`{0}` is not a path within a tree")]
+    #[error("`{0}` is not a valid path inside a directory tree")]
     Path(String),
     #[error(transparent)]
     Io(#[from] FileError),

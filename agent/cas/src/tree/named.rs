@@ -20,7 +20,9 @@ const CHILDREN: u32 = 2;
 pub(crate) fn check_size(message: &Digest) -> Result<(), String> {
     match message.size <= MESSAGE_BYTES_MAX {
         true => Ok(()),
-        false => Err(format!("it has more than {MESSAGE_BYTES_MAX} bytes: divide the folder")),
+        false => Err(format!(
+            "the directory listing exceeds {MESSAGE_BYTES_MAX} bytes; split the directory"
+        )),
     }
 }
 
@@ -49,7 +51,7 @@ pub(crate) fn in_tree(bytes: &[u8], mut tell: impl FnMut(Digest)) -> Result<(), 
 }
 
 pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, String> {
-    let digest = digest.ok_or("it has no digest")?;
+    let digest = digest.ok_or("missing digest")?;
     blob_digest("digest", digest).map_err(|error| error.to_string())
 }
 
@@ -64,7 +66,7 @@ fn fields<const N: usize>(
         let (number, kind) = decode_key(&mut bytes).map_err(bad)?;
         if kind == WireType::LengthDelimited && wanted.contains(&number) {
             let length = decode_varint(&mut bytes).map_err(bad)? as usize;
-            show(number, bytes.split_off(..length).ok_or("it breaks off")?)?;
+            show(number, bytes.split_off(..length).ok_or("the message is truncated")?)?;
         } else {
             skip_field(kind, number, &mut bytes, DecodeContext::default()).map_err(bad)?;
         }

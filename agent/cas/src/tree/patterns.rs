@@ -37,15 +37,21 @@ pub const NOTES_OF_BUILDS: [&str; 8] = [
 /// Why a list of patterns cannot be used. Always the writer's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
-    #[error("the pattern `{0}` is empty")]
+    #[error("pattern `{0}` is empty")]
     Empty(String),
-    #[error("the pattern `{0}` leaves the workspace: write it relative to its root, without `..`")]
+    #[error(
+        "pattern `{0}` points outside the workspace; use a path relative to the workspace root, \
+         without `..`"
+    )]
     Outside(String),
-    #[error("the pattern `{pattern}` is not a glob: {why}")]
+    #[error("invalid glob pattern `{pattern}`: {why}")]
     Glob { pattern: String, why: String },
-    #[error("{0} patterns, at most {PATTERNS_MAX} are allowed")]
+    #[error("too many patterns: found {0}, the limit is {PATTERNS_MAX}")]
     TooMany(usize),
-    #[error("with `{0}` the patterns stand for too much: say `*`, or a folder")]
+    #[error(
+        "pattern `{0}` makes the expanded pattern list too large; use `*` or name a directory \
+         instead"
+    )]
     TooMuch(String),
 }
 

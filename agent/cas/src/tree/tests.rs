@@ -219,7 +219,7 @@ fn sockets_and_pipes_are_refused_by_name() {
     nix::unistd::mkfifo(&dir.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     let all = Patterns::all();
     let refused = snapshot_dir(&farm.store, dir, &all, None).unwrap_err().to_string();
-    assert_eq!(refused, "`pipe` is a named pipe, which no tree can hold: remove or exclude it");
+    assert_eq!(refused, "`pipe` is a named pipe, which cannot be stored; remove or exclude it");
     // What is not chosen may be anything.
     farm.capture(&["**", "!pipe"]);
 

@@ -85,25 +85,28 @@ pub(crate) fn check_directory(message: &reapi::Directory) -> Result<(), String> 
             check_name(name)?;
         }
         if let Some(pair) = names.windows(2).find(|pair| pair[0] >= pair[1]) {
-            return Err(format!("`{}` does not stand after `{}`", pair[1], pair[0]));
+            return Err(format!(
+                "entries are not in strictly ascending order: `{}` follows `{}`",
+                pair[1], pair[0]
+            ));
         }
     }
     let mut all: Vec<&str> = files.into_iter().chain(folders).chain(links).collect();
     all.sort_unstable();
     if let Some(pair) = all.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(format!("`{}` stands there twice", pair[0]));
+        return Err(format!("duplicate entry `{}`", pair[0]));
     }
     for node in &message.files {
         wire_digest(node.digest.as_ref()).map_err(|why| format!("file `{}`: {why}", node.name))?;
     }
     for node in &message.directories {
         wire_digest(node.digest.as_ref())
-            .map_err(|why| format!("folder `{}`: {why}", node.name))?;
+            .map_err(|why| format!("directory `{}`: {why}", node.name))?;
     }
     for node in &message.symlinks {
         let target = &node.target;
         if target.is_empty() || target.len() > TARGET_BYTES_MAX || target.contains('\0') {
-            return Err(format!("the link `{}` has no usable target", node.name));
+            return Err(format!("symlink `{}` has an invalid target", node.name));
         }
     }
     Ok(())
@@ -111,12 +114,15 @@ pub(crate) fn check_directory(message: &reapi::Directory) -> Result<(), String> 
 
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     match name {
-        "" => Err("a name is empty".to_owned()),
-        "." | ".." => Err(format!("`{name}` is not a name")),
-        _ if name.contains(['/', '\0']) => Err(format!("{name:?} holds a `/` or a NUL")),
-        _ if os(name).len() > NAME_BYTES_MAX => {
-            Err(format!("a name has {} bytes, at most {NAME_BYTES_MAX} are allowed", name.len()))
+        "" => Err("a file name is empty".to_owned()),
+        "." | ".." => Err(format!("`{name}` is not a valid file name")),
+        _ if name.contains(['/', '\0']) => {
+            Err(format!("file name {name:?} contains a `/` or a NUL byte"))
         }
+        _ if os(name).len() > NAME_BYTES_MAX => Err(format!(
+            "a file name is too long: {} bytes, the limit is {NAME_BYTES_MAX}",
+            name.len()
+        )),
         _ => Ok(()),
     }
 }

@@ -255,7 +255,7 @@ impl Origin {
             let left = Box::pin(self.upload(copies, function, &held)).await;
             let (space, blobs, error) =
                 (self.1, held.len(), left.as_ref().err().map(ToString::to_string));
-            tracing::warn!(%space, blobs, error, "blobs that the origin has lost are sent again");
+            tracing::warn!(%space, blobs, error, "re-uploading blobs that the object store lost");
             lost.extend(left.unwrap_or(held));
         }
         lost

@@ -13,7 +13,7 @@ use super::super::{Origin, OriginError};
 use super::mark::Marks;
 use super::{CONDEMNED_MAX, GRACE, Pass, Purpose, Tally, is_older};
 
-pub(super) const OVERTAKEN: &str = "another coordinator has collected meanwhile";
+pub(super) const OVERTAKEN: &str = "another coordinator ran garbage collection at the same time";
 
 /// What is deleted under one closing, so that it takes seconds: objects of blobs, and packs.
 const BLOBS_AT_ONCE: usize = 1_000;
@@ -230,7 +230,7 @@ impl Pass {
         tokio::select! {
             biased;
             () = tokio::time::sleep_until(closing.until) => {
-                return Err(OriginError::Busy("it is too slow for blobs to be deleted safely"));
+                return Err(OriginError::Busy("requests are too slow to delete blobs safely"));
             }
             deleted = delete => deleted?,
         }

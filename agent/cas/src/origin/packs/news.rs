@@ -159,7 +159,7 @@ impl Origin {
                 self.take_in(function, &shelf, &mut log, (next, vec![record])).await?;
             }
         }
-        Err(OriginError::Busy("it takes no record of a pack in time"))
+        Err(OriginError::Busy("too many conflicts while updating the list of blob packs"))
     }
 
     async fn follow(

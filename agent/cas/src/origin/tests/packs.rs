@@ -72,10 +72,10 @@ async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
     let [folder, tree] = blobs.map(|(digest, _)| digest);
     let huge = Digest { size: 33 << 20, ..tree };
     for (root, tree, why) in [
-        (Some(folder), None, "it has no digest"),
-        (None, Some(tree), "it has no digest"),
-        (Some(huge), None, "divide the folder"),
-        (None, Some(huge), "divide the folder"),
+        (Some(folder), None, "missing digest"),
+        (None, Some(tree), "missing digest"),
+        (Some(huge), None, "split the directory"),
+        (None, Some(huge), "split the directory"),
     ] {
         let [root_directory_digest, tree_digest] =
             [root, tree].map(|it| it.as_ref().map(reapi_digest));

@@ -74,8 +74,9 @@ impl Taking<'_> {
             }
         }
         let index = index::encode(rows);
-        let index =
-            index.ok_or_else(|| self.git.failed("ls-files", "no object names".to_owned()))?;
+        let index = index.ok_or_else(|| {
+            self.git.failed("ls-files", "its output has invalid object IDs".to_owned())
+        })?;
         Ok((index, changes))
     }
 

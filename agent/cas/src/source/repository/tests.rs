@@ -333,7 +333,7 @@ fn without_a_commit_there_is_no_repository_and_no_complaint() {
     let commit = Some("1".repeat(40));
     let source = person.snapshot(&History { commit, ..history });
     assert_eq!(source.repository, None);
-    assert!(source.without.unwrap().contains("there is no commit `1111"));
+    assert!(source.without.unwrap().contains(&format!("commit `{}` not found", "1".repeat(40))));
 }
 
 #[test]
