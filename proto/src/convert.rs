@@ -9,13 +9,13 @@ use crate::{reapi, v1};
 /// Why a message is not what it should be. Always the sender's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
-    #[error("`{field}` is not a digest")]
+    #[error("`{field}` is not a valid digest")]
     Digest {
         field: &'static str,
         #[source]
         source: steading_model::ParseDigestError,
     },
-    #[error("`{field}` has the unknown value {value}")]
+    #[error("unknown value {value} for `{field}`")]
     Enum { field: &'static str, value: i32 },
 }
 

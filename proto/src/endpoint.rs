@@ -22,19 +22,19 @@ pub enum Endpoint {
 /// Why an endpoint cannot be used. Always the caller's mistake.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
-    #[error("`{0}` is no endpoint\n  hint: write https://HOST:PORT, or unix:/PATH")]
+    #[error("invalid endpoint `{0}`\n  hint: use https://HOST:PORT or unix:/PATH")]
     Form(String),
     #[error(
-        "`{0}` is not on this machine, and plain text does not leave it\n  \
-         hint: write https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT"
+        "`{0}` is not a loopback address, and remote connections require TLS\n  \
+         hint: use https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT"
     )]
     NotLoopback(String),
     #[error(
-        "on `{0}` every user of this machine could listen\n  \
-         hint: write unix:/PATH, or say --insecure-loopback"
+        "`{0}` is insecure because any user on this machine could listen on it\n  \
+         hint: use unix:/PATH, or pass --insecure-loopback"
     )]
     NotAllowed(String),
-    #[error("`{0}` wants to know who asks, and there is no certificate to show: --join TOKEN")]
+    #[error("`{0}` requires a client certificate; pass --join TOKEN to get one")]
     NoCertificate(String),
 }
 
@@ -131,14 +131,15 @@ impl Endpoint {
                 stream.set_nodelay(true)?;
                 // A server of TLS gives up on a client that does not speak first.
                 if until_answered && stream.peek(&mut [0]).await? == 0 {
-                    let why = "closed without a word; does it listen at https://?";
+                    let why = "the server closed the connection without responding; does it \
+                               listen on https://?";
                     return Err(std::io::Error::new(std::io::ErrorKind::UnexpectedEof, why));
                 }
                 Ok(Box::new(stream))
             }
             Self::Tls(endpoint) => match identity {
                 Some(identity) => Ok(Box::new(tls::dial_stream(endpoint, identity).await?)),
-                None => Err(std::io::Error::other("no certificate to show")),
+                None => Err(std::io::Error::other("no client certificate is available")),
             },
         }
     }
@@ -186,7 +187,7 @@ mod tests {
         let at: Endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         let hang_up = async { drop(listener.accept().await.unwrap()) };
         let (opened, ()) = tokio::join!(at.open(None), hang_up);
-        assert!(opened.err().unwrap().to_string().ends_with("does it listen at https://?"));
+        assert!(opened.err().unwrap().to_string().ends_with("does it listen on https://?"));
     }
 
     fn check(text: &str, want: &str) {

@@ -15,10 +15,10 @@ const NOT_LEADER: &str = "steading-not-leader";
 /// listens, if it knows one.
 pub fn not_leader(leader: Option<&str>) -> Status {
     let Some(endpoint) = leader else {
-        return leaderless("no replica leads at the moment; try again");
+        return leaderless("the cluster has no leader at the moment; try again");
     };
     let mut status =
-        leaderless(&format!("this replica is not the leader, `{endpoint}` is; try there"));
+        leaderless(&format!("this coordinator is not the leader; retry at `{endpoint}`"));
     if let Ok(value) = endpoint.parse() {
         status.metadata_mut().insert(LEADER, value);
     }

@@ -14,7 +14,7 @@ type Work = Box<dyn FnOnce() -> Boxed + Send>;
 /// The thread that did the work panicked, and said why where panics are logged; or the process is
 /// stopping.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a working thread panicked")]
+#[error("a worker thread panicked")]
 pub struct Panicked;
 
 /// Runs `work` on a thread where it may block, from the first poll on, and to its end even where

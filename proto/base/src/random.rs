@@ -11,7 +11,9 @@ use std::time::Duration;
 /// The kernel gives none.
 pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|why| io::Error::other(format!("no randomness: {why}")))?;
+    getrandom::fill(&mut bytes).map_err(|why| {
+        io::Error::other(format!("cannot get random bytes from the kernel: {why}"))
+    })?;
     Ok(bytes)
 }
 

@@ -15,19 +15,19 @@ use std::sync::Arc;
 /// Why bytes are not the value they should be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("the bytes end within a value")]
+    #[error("unexpected end of data")]
     Truncated,
-    #[error("{0} bytes are left over")]
+    #[error("{0} unexpected trailing bytes")]
     Trailing(usize),
-    #[error("an integer is not in its shortest form, or too large")]
+    #[error("integer is too large or not minimally encoded")]
     Integer,
-    #[error("a string is not UTF-8")]
+    #[error("string is not valid UTF-8")]
     Utf8,
     #[error("{name} has no variant {number}")]
     Variant { name: &'static str, number: u64 },
     #[error("not a valid {0}")]
     Invalid(&'static str),
-    #[error("map keys are not in rising order")]
+    #[error("map keys are not in ascending order")]
     Order,
 }
 

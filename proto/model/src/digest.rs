@@ -46,9 +46,9 @@ pub enum ParseDigestError {
     NoSeparator,
     #[error("hash is not 64 hexadecimal digits")]
     Hash,
-    #[error("size is not a number of bytes")]
+    #[error("size is not a valid number of bytes")]
     Size(#[source] ParseIntError),
-    #[error("not the canonical spelling, which is `{0}`")]
+    #[error("not in canonical form: expected `{0}`")]
     NotCanonical(Digest),
 }
 

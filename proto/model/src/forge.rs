@@ -35,7 +35,7 @@ impl fmt::Display for Forge {
 
 /// The word names no [`Forge`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no forge that this version knows: want github, forgejo or gitea")]
+#[error("unknown forge `{0}`: expected github, forgejo or gitea")]
 pub struct ParseForgeError(String);
 
 impl FromStr for Forge {

@@ -10,9 +10,9 @@ use crate::codec::{Decode, DecodeError, Encode, Reader};
 /// Why a string is not an id. Always the sender's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
-    #[error("want `{prefix}-NUMBER`")]
+    #[error("expected `{prefix}-NUMBER`")]
     Prefix { prefix: &'static str },
-    #[error("want `{prefix}-NUMBER`")]
+    #[error("expected `{prefix}-NUMBER`")]
     Number {
         prefix: &'static str,
         #[source]

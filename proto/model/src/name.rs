@@ -12,12 +12,13 @@ use crate::tenancy::Trust;
 /// Why a string is not a name. Always the sender's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseNameError {
-    #[error("a {what} is empty")]
+    #[error("the {what} is empty")]
     Empty { what: &'static str },
-    #[error("a {what} has {len} bytes, at most {NAME_BYTES_MAX} are allowed")]
+    #[error("the {what} is too long: {len} bytes, the limit is {NAME_BYTES_MAX}")]
     TooLong { what: &'static str, len: usize },
     #[error(
-        "`{character}` stands in a {what}: letters, digits, `-`, `_`, `.`, `:`, `/` and `@` are allowed"
+        "invalid character `{character}` in {what}: only letters, digits, `-`, `_`, `.`, `:`, `/` \
+         and `@` are allowed"
     )]
     Character { what: &'static str, character: char },
 }

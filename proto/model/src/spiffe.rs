@@ -58,16 +58,18 @@ impl FromStr for Role {
 /// Why a text names nobody. Whoever made the certificate is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseSpiffeError {
-    #[error("it does not have the form `spiffe://CLUSTER/ROLE/ID`")]
+    #[error("expected the form `spiffe://CLUSTER/ROLE/ID`")]
     Form,
-    #[error("`{0}` is no role: want coordinator, agent, client or admin")]
+    #[error("unknown role `{0}`: expected coordinator, agent, client or admin")]
     Role(String),
     #[error(
-        "a cluster's name has 1 to {NAME_BYTES_MAX} lower-case letters, digits, `-`, `_` and `.`"
+        "a cluster name must consist of 1 to {NAME_BYTES_MAX} lowercase letters, digits, `-`, `_` \
+         or `.`"
     )]
     Cluster,
     #[error(
-        "an id has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`, and is not all dots"
+        "an ID must consist of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`, and must \
+         not be only dots"
     )]
     Id,
 }

@@ -54,7 +54,7 @@ impl fmt::Display for Conclusion {
 
 /// The word is none of success, failure, cancelled, skipped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no conclusion: want success, failure, cancelled or skipped")]
+#[error("unknown conclusion `{0}`: expected success, failure, cancelled or skipped")]
 pub struct ParseConclusionError(String);
 
 impl FromStr for Conclusion {
@@ -117,7 +117,7 @@ impl FailureClass {
     /// For people, who would look for the fault in a cache where an action's server is away.
     pub const fn in_words(self) -> &'static str {
         match self {
-            Self::Cache => "while fetching or storing",
+            Self::Cache => "fetch or upload error",
             other => other.as_str(),
         }
     }

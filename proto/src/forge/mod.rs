@@ -30,7 +30,7 @@ const REASON_CHARS_MAX: usize = 300;
 pub enum ForgeError {
     #[error("cannot reach {0}")]
     Away(String),
-    #[error("{call} is answered with {status}: {said}")]
+    #[error("{call} returned HTTP {status}: {said}")]
     Refused {
         call: String,
         status: u16,
@@ -38,7 +38,7 @@ pub enum ForgeError {
         /// How long to leave it alone, where a limit of calls was reached.
         rest: Option<Duration>,
     },
-    #[error("{0} is not as this version knows it")]
+    #[error("{0} is invalid or unsupported")]
     Unreadable(String),
 }
 
@@ -118,7 +118,7 @@ impl Answer {
         let body = if body.trim_ascii().is_empty() { b"null" } else { body };
         // What the parser says may quote a secret.
         serde_json::from_slice(body)
-            .map_err(|_| ForgeError::Unreadable(format!("the answer to {call}")))
+            .map_err(|_| ForgeError::Unreadable(format!("the response to {call}")))
     }
 }
 
@@ -140,7 +140,9 @@ pub fn request(method: Method, url: &str) -> Result<RequestBuilder, ForgeError> 
         let made = builder().build().or_else(|_| builder().tls_certs_only([]).build());
         made.map_err(|error| steading_base::in_one_line(&error))
     });
-    let client = client.as_ref().map_err(|why| ForgeError::Away(format!("anybody: {why}")))?;
+    let client = client.as_ref().map_err(|why| {
+        ForgeError::Away(format!("any server, because the HTTP client failed to initialize: {why}"))
+    })?;
     Ok(client.request(method, url))
 }
 
@@ -152,7 +154,8 @@ pub fn request(method: Method, url: &str) -> Result<RequestBuilder, ForgeError> 
 pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
     let why = |error: reqwest::Error| steading_base::in_one_line(&error.without_url());
     let (client, request) = request.build_split();
-    let request = request.map_err(|error| ForgeError::Unreadable(why(error)))?;
+    let request =
+        request.map_err(|error| ForgeError::Unreadable(format!("the request ({})", why(error))))?;
     let (origin, path) = (request.url().origin().ascii_serialization(), request.url().path());
     let call = format!("{} {origin}{path}", request.method());
     let away = |error| ForgeError::Away(format!("{origin}: {}", why(error)));
@@ -163,7 +166,9 @@ pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
     let (status, mut body) = (response.status().as_u16(), Vec::new());
     while let Some(bytes) = response.chunk().await.map_err(away)? {
         if body.len() + bytes.len() > ANSWER_BYTES_MAX {
-            return Err(ForgeError::Unreadable(format!("the size of the answer to {call}")));
+            return Err(ForgeError::Unreadable(format!(
+                "the response to {call} (over {ANSWER_BYTES_MAX} bytes)"
+            )));
         }
         body.extend_from_slice(&bytes);
     }

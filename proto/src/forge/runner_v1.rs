@@ -197,7 +197,8 @@ impl Runner {
         {
             let (server, status) = (&self.server, answer.status);
             return Err(ForgeError::Away(format!(
-                "{server}: something else answers in its place, with {status}"
+                "{server}: received HTTP {status} from something other than the forge, such as a \
+                 proxy"
             )));
         }
         answer.read()
@@ -223,7 +224,7 @@ fn is_of_the_protocol(status: u16, body: &[u8]) -> bool {
 fn int64<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
     let value = Value::deserialize(from)?;
     let number = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    number.ok_or_else(|| D::Error::custom("no integer"))
+    number.ok_or_else(|| D::Error::custom("expected an integer"))
 }
 
 fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {

@@ -84,14 +84,14 @@ impl Accepting {
                         self.make_room_for(connection.peer());
                         return connection;
                     }
-                    Ok(Err(error)) => tracing::debug!(%error, "handshake failed"),
-                    Err(error) if error.is_cancelled() => tracing::debug!("handshake given up"),
-                    Err(error) => tracing::warn!(%error, "handshake broke off"),
+                    Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+                    Err(error) if error.is_cancelled() => tracing::debug!("TLS handshake aborted"),
+                    Err(error) => tracing::warn!(%error, "TLS handshake task panicked"),
                 },
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, address)) => self.shake(stream, address),
                     Err(error) => {
-                        tracing::warn!(%error, "a connection cannot be accepted");
+                        tracing::warn!(%error, "cannot accept a connection");
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 },
@@ -124,7 +124,7 @@ impl Accepting {
             Some(_) => None,
         };
         if let Some(oldest) = oldest {
-            tracing::debug!(%peer.address, "too many connections: an older one is cut off");
+            tracing::debug!(%peer.address, "too many connections; closing an older connection");
             oldest.cancel();
         }
     }

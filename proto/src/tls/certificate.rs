@@ -20,11 +20,11 @@ pub const GUEST_UNIT: &str = "steading guest";
 /// Why a certificate names no member of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    #[error("it is no X.509 certificate")]
+    #[error("not a valid X.509 certificate")]
     Form,
-    #[error("it has {0} URIs among its names, want exactly one")]
+    #[error("the certificate has {0} URI subject alternative names, expected exactly one")]
     Uris(usize),
-    #[error("its URI `{uri}` names no member of a cluster")]
+    #[error("the certificate's URI `{uri}` is not a valid Steading identity")]
     Spiffe {
         uri: String,
         #[source]
@@ -143,7 +143,7 @@ impl FromStr for SpkiHash {
 
 /// Of the peer itself.
 pub(super) fn first(chain: &[CertificateDer<'_>]) -> io::Result<Certified> {
-    let leaf = chain.first().ok_or_else(|| io::Error::other("a chain without certificates"))?;
+    let leaf = chain.first().ok_or_else(|| io::Error::other("the certificate chain is empty"))?;
     Certified::read(leaf).map_err(io::Error::other)
 }
 

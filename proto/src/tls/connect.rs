@@ -56,9 +56,9 @@ impl Windows {
 /// Why an endpoint cannot be dialled.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    #[error("`{0}` is no endpoint: want https://HOST:PORT")]
+    #[error("invalid endpoint `{0}`: expected https://HOST:PORT")]
     Spelling(String),
-    #[error("the connection cannot be prepared")]
+    #[error("cannot configure TLS for the connection")]
     Tls(#[from] rustls::Error),
 }
 
@@ -216,7 +216,7 @@ async fn connect_to(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certified = first(chain)?;
     if agent.is_some_and(|agent| agent != certified.id.id()) {
-        return Err(io::Error::other("another agent listens there"));
+        return Err(io::Error::other("a different agent is listening at this address"));
     }
     Ok(Connection::new(stream, address, Some(certified)))
 }

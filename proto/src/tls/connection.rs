@@ -82,10 +82,14 @@ impl<S> Connection<S> {
     /// Also makes the caller hear of the end.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.closed.as_mut().poll(context).is_ready() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer was cut off"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the connection to the peer was closed locally",
+            ));
         }
         if self.bytes_left == 0 {
-            let why = "the peer has no good certificate, and sends more than it takes to get one";
+            let why =
+                "the peer exceeded the data limit for connections without a valid certificate";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
         if self.over.as_mut().poll(context).is_ready() {

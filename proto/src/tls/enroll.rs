@@ -49,14 +49,14 @@ pub enum EnrollError {
     Channel(#[from] ChannelError),
     #[error(transparent)]
     Files(#[from] FilesError),
-    #[error("a key or a request cannot be made")]
+    #[error("cannot generate a private key or certificate signing request")]
     Key(#[from] rcgen::Error),
-    #[error("no coordinator is named")]
+    #[error("no coordinator address was given")]
     NoEndpoint,
     /// What a coordinator said, or why none was reached.
     #[error("{}", .0.message())]
     Refused(Status),
-    #[error("the coordinator's answer gives no identity")]
+    #[error("the coordinator returned invalid credentials")]
     Answer(#[source] IdentityError),
 }
 
@@ -75,16 +75,17 @@ pub fn says_expired(status: &Status) -> bool {
 /// What a coordinator answers to a certificate whose time is over, and that it does not renew.
 pub fn expired(role: Role, id: &str) -> Status {
     let is_person = matches!(role, Role::Client | Role::Admin);
-    let verb = if is_person { "`stead login`" } else { "join" };
+    let verb = if is_person { "run `stead login`" } else { "join the farm" };
     let alone = match role {
         Role::Admin => {
-            "; who says `--coordinator unix:DIR/admin.sock` on a coordinator's machine is an admin"
+            "; on a coordinator's machine, pass `--coordinator unix:DIR/admin.sock` to act as an \
+             admin"
         }
         Role::Client | Role::Agent | Role::Coordinator => "",
     };
     let mut status = Status::unauthenticated(format!(
-        "the certificate of `{role}/{id}` has expired: let an admin make a token \
-         (`stead token create --role {role} --name {id}`), and {verb} with it{alone}"
+        "the certificate of `{role}/{id}` has expired: ask an admin to create a join token \
+         (`stead token create --role {role} --name {id}`), then {verb} with that token{alone}"
     ));
     status.metadata_mut().insert(EXPIRED, MetadataValue::from_static("1"));
     status
@@ -197,7 +198,7 @@ pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(),
     match store(identity.dir(), key.clone(), answer.clone()) {
         Ok(()) => identity.reload().map_err(EnrollError::Answer),
         Err(EnrollError::Files(error)) => {
-            tracing::debug!(%error, "a new certificate is kept in memory");
+            tracing::debug!(%error, "cannot save the renewed certificate; keeping it in memory");
             identity.hold(&files_of(key, answer)).map_err(EnrollError::Answer)
         }
         Err(error) => Err(error),
@@ -229,7 +230,7 @@ pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) 
             Ok(()) => CHECK,
             Err(error) => {
                 let until = identity.current().certified.not_after;
-                tracing::warn!(%error, %until, "the certificate was not renewed");
+                tracing::warn!(%error, %until, "cannot renew the certificate");
                 pause_after(&error, is_over(&identity))
             }
         };
@@ -345,7 +346,7 @@ pub(super) async fn ask<R: Clone, T>(
         if began.elapsed() > SILENT_MAX && !std::mem::replace(&mut told, true) {
             let why = explain(status);
             let why = why.message();
-            tracing::warn!(%endpoint, why, "no coordinator answers yet, trying again");
+            tracing::warn!(%endpoint, why, "no coordinator has responded yet; retrying");
         }
         if hint.is_none() {
             tokio::time::sleep(PAUSE).await;
@@ -387,12 +388,12 @@ const fn is_about_time(why: &CertificateError) -> bool {
 pub(super) fn explain(status: Status) -> Status {
     match disbelief(&status) {
         Some(why) if is_about_time(why) => Status::unavailable(format!(
-            "the coordinator's certificate is not good at this machine's time ({why}): compare \
-             the clocks of the two"
+            "the coordinator's certificate is not valid according to this machine's clock \
+             ({why}); check the clocks of both machines"
         )),
         Some(_) => Status::unauthenticated(
-            "whoever listens there is no coordinator of this farm: its certificate does not lead \
-             to the CA that is known",
+            "the server is not a coordinator of this farm: its certificate was not issued by a \
+             trusted CA",
         ),
         None => status,
     }

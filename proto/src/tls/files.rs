@@ -36,9 +36,9 @@ const DIR_MODE: u32 = 0o700;
 pub enum FilesError {
     #[error(transparent)]
     Io(#[from] FileError),
-    #[error("`{}` can be read by other users: chmod 600 it", .0.display())]
+    #[error("`{}` is accessible to other users; restrict it with `chmod 600`", .0.display())]
     Open(PathBuf),
-    #[error("`{}` is longer than {FILE_BYTES_MAX} bytes", .0.display())]
+    #[error("`{}` is larger than {FILE_BYTES_MAX} bytes", .0.display())]
     TooLong(PathBuf),
 }
 
@@ -148,7 +148,7 @@ impl IdentityFiles {
 fn read_key(dir: &Path) -> Result<String, FilesError> {
     let path = dir.join(KEY);
     let key = read(&path)?;
-    let meta = std::fs::metadata(&path).map_err(io_error("look at", &path))?;
+    let meta = std::fs::metadata(&path).map_err(io_error("stat", &path))?;
     // The group may read, as where Kubernetes mounts secrets; others may not.
     if meta.mode() & 0o027 != 0 {
         return Err(FilesError::Open(path));
@@ -169,7 +169,7 @@ fn read(path: &Path) -> Result<String, FilesError> {
 
 fn make_dir(dir: &Path) -> Result<(), FilesError> {
     let made = std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
-    Ok(made.map_err(io_error("make", dir))?)
+    Ok(made.map_err(io_error("create", dir))?)
 }
 
 /// Durable when this returns; a reader sees all of the text, or what was there before.

@@ -21,17 +21,17 @@ use super::{AGENT_ALPN, ALPN, provider};
 pub enum IdentityError {
     #[error(transparent)]
     Files(#[from] FilesError),
-    #[error("the {what} cannot be read")]
+    #[error("cannot parse the {what}")]
     Pem {
         what: &'static str,
         #[source]
         source: rustls::pki_types::pem::Error,
     },
-    #[error("the {0} hold none")]
+    #[error("no {0} found")]
     Empty(&'static str),
-    #[error("the certificate is no member's")]
+    #[error("the certificate does not identify a user, agent or coordinator")]
     Certificate(#[from] CertificateError),
-    #[error("key, certificate and CAs do not make an identity")]
+    #[error("invalid combination of private key, certificate and CA certificates")]
     Tls(#[from] rustls::Error),
 }
 
@@ -111,7 +111,7 @@ impl Current {
         let retired = certificates("retired CA certificates", &files.retired)?;
         let roots = anchors(&bundle, UnixTime::now())?;
         let key = PrivateKeyDer::from_pem_slice(files.key.as_bytes())
-            .map_err(|source| IdentityError::Pem { what: "key", source })?;
+            .map_err(|source| IdentityError::Pem { what: "private key", source })?;
         let cluster = certified.id.cluster();
         let mut members = Members::new(Arc::clone(&roots), cluster)?;
         // Agents serve each other, and give nobody a certificate.

@@ -71,9 +71,9 @@ async fn a_clock_that_is_wrong_is_told_from_another_farm() {
     let (farm, other) = (Farm::new(), Farm::new());
     let coordinator = "spiffe://c0ffee/coordinator/1";
     for (server, is_another, want) in [
-        (farm.identity(farm.leaf(coordinator, (24, 48))), false, "compare the clocks"),
-        (farm.identity(farm.leaf(coordinator, (-48, -24))), false, "compare the clocks"),
-        (other.member(coordinator), true, "no coordinator of this farm"),
+        (farm.identity(farm.leaf(coordinator, (24, 48))), false, "check the clocks"),
+        (farm.identity(farm.leaf(coordinator, (-48, -24))), false, "check the clocks"),
+        (other.member(coordinator), true, "not a coordinator of this farm"),
     ] {
         let client = farm.member("spiffe://c0ffee/agent/a");
         let (listener, endpoint) = listen().await;

@@ -10,7 +10,7 @@ const PART_BYTES_MAX: usize = 64;
 
 /// A text is no join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it does not have the form `ID.SECRET.PIN` that `stead token create` prints")]
+#[error("expected the form `ID.SECRET.PIN`, as printed by `stead token create`")]
 pub struct ParseTokenError;
 
 /// `ID.SECRET.PIN`: which token, the proof of having it, and the hash of the public key
