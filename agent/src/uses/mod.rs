@@ -367,7 +367,7 @@ fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
              fetch actions from local Git repositories at DIRECTORY/OWNER/REPO"
         }
         false => {
-            "pass `--actions PATTERN=PLACE` to `stead run` or to the agent; PLACE is a URL (with \
+            "pass `--actions PATTERN=SOURCE` to `stead run` or to the agent; SOURCE is a URL (with \
              USER:PASSWORD@ for a private repository) or the absolute path of a directory with \
              Git repositories at OWNER/REPO"
         }

@@ -9,7 +9,7 @@ use steading_pipeline::action::{GITHUB, RemoteAction};
 const OWNER: &str = "{owner}";
 const REPO: &str = "{repo}";
 
-/// Which repositories of actions are where: `PATTERN=PLACE`. The pattern is `*`, `OWNER/*` or
+/// Which repositories of actions are where: `PATTERN=SOURCE`. The pattern is `*`, `OWNER/*` or
 /// `OWNER/REPO`; the place a git URL or a folder, with `{owner}` and `{repo}` in it, or else
 /// with `/OWNER/REPO` after it. An action that names another server than GitHub is matched only by a
 /// pattern that begins with this server.
@@ -26,7 +26,7 @@ pub struct ActionSource {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionSourceError {
     #[error(
-        "missing `=`: expected PATTERN=PLACE, such as `*=https://github.com/{{owner}}/{{repo}}`"
+        "missing `=`: expected PATTERN=SOURCE, such as `*=https://github.com/{{owner}}/{{repo}}`"
     )]
     NoPlace,
     #[error("invalid pattern before `=`: expected `*`, `OWNER/*` or `OWNER/REPO`")]

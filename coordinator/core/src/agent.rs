@@ -25,12 +25,16 @@ impl State {
         turn: &mut Turn,
         agent: NewAgent,
     ) -> Result<(), Rejection> {
-        at_most("size of an agent's name", agent.name.len(), NAME_BYTES_MAX)?;
-        at_most("size of a pool's name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
+        at_most("length of the agent name", agent.name.len(), NAME_BYTES_MAX)?;
+        at_most("length of the pool name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
         // One that takes strangers' jobs too has each label twice.
         let labels_max = LABELS_MAX * if self.is_at(LEVEL_THIRD) { 2 } else { 1 };
-        at_most("number of labels of an agent", agent.labels.len(), labels_max)?;
-        at_most("size of an agent's properties", agent.to_bytes().len(), AGENT_ROW_BYTES_MAX)?;
+        at_most("number of agent labels", agent.labels.len(), labels_max)?;
+        at_most(
+            "size in bytes of the agent's properties",
+            agent.to_bytes().len(),
+            AGENT_ROW_BYTES_MAX,
+        )?;
         let earlier = self.agent_by_name(&agent.name);
         if earlier.is_some_and(|earlier| earlier.removed) {
             return Err(Rejection::AgentRemoved);
@@ -57,7 +61,7 @@ impl State {
                 // before it asked. Its leases end before its successor can get any.
                 let leases: Vec<Lease> = self.leases_of(id).filter_map(Job::lease).collect();
                 for lease in leases {
-                    self.lose(turn, lease, "its agent started anew");
+                    self.lose(turn, lease, &self.notes().agent_restarted());
                 }
                 (id, incarnation.next())
             }

@@ -21,7 +21,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?;
         let (run, job) = (job.run, job.id);
-        at_most("size of an artifact's name", name.len(), NAME_BYTES_MAX)?;
+        at_most("length of the artifact name", name.len(), NAME_BYTES_MAX)?;
         let key = (run, name);
         let owned = self.is_at(LEVEL_SECOND);
         if let Some(there) = self.artifacts.get(&key) {
@@ -39,7 +39,7 @@ impl State {
             self.edit_run(turn, run, |_| ());
         } else {
             let recorded = self.run(run).map_or(0, |run| run.artifacts as usize);
-            at_most("number of artifacts of the run", recorded + 1, ARTIFACTS_PER_RUN_MAX)?;
+            at_most("number of artifacts in the run", recorded + 1, ARTIFACTS_PER_RUN_MAX)?;
             self.edit_run(turn, run, |run| run.artifacts += 1);
         }
         let Tree { root, files, bytes } = tree;

@@ -105,7 +105,7 @@ impl State {
         };
         let new = Arc::clone(&row.definition);
         self.configure(&new.project)?;
-        at_most("number of runners at once", new.most as usize, BRIDGE_RUNS_MAX as usize)?;
+        at_most("number of concurrent runners", new.most as usize, BRIDGE_RUNS_MAX as usize)?;
         for (other, it) in self.bridges().filter(|(other, _)| *other != name) {
             let mut labels = it.definition.labels.keys().chain(it.sessions.keys());
             let taken = labels.find(|label| new.labels.contains_key(*label));
@@ -158,8 +158,8 @@ impl State {
         if row.hired != hired {
             return Err(Rejection::HiredMeanwhile);
         }
-        at_most("number of runs to hire", count as usize, JOBS_PER_PROPOSAL_MAX)?;
-        at_most("size of a hire", hire.to_bytes().len(), HIRE_BYTES_MAX)?;
+        at_most("number of runners to provision", count as usize, JOBS_PER_PROPOSAL_MAX)?;
+        at_most("size in bytes of the runner job", hire.to_bytes().len(), HIRE_BYTES_MAX)?;
         if hire.registration.is_empty() {
             if row.removed {
                 return Err(Rejection::BridgeUnknown);
@@ -167,14 +167,18 @@ impl State {
             let open = |job: &Option<&Job>| job.is_some_and(|job| job.outcome().is_none());
             let open = self.hires_of(&hire.bridge).filter(|(.., job)| open(job)).count();
             let most = row.definition.most as usize;
-            at_most("number of runners at once", open + count as usize, most)?;
+            at_most("number of concurrent runners", open + count as usize, most)?;
         } else {
             // The forge has given this job away already: it is taken, whatever has changed since.
             row.sessions.remove(&hire.label);
         }
         row.hired += u64::from(count);
         for _ in 0..count {
-            one_more("runs that their forge has to hear of", self.hires.len(), HIRES_MAX)?;
+            one_more(
+                "runner jobs whose result has not been reported to the forge",
+                self.hires.len(),
+                HIRES_MAX,
+            )?;
             self.check_new_run(turn, run)?;
             let id = self.begin_run(turn, run.clone(), vec![job.clone()], (true, true))?;
             self.hires.put(&id, hire.clone());
@@ -196,7 +200,7 @@ impl State {
             return Ok(());
         }
         let row = Hire { job: row.job.or(job), begun: true, ..row };
-        at_most("size of a hire", row.to_bytes().len(), HIRE_BYTES_MAX)?;
+        at_most("size in bytes of the runner job", row.to_bytes().len(), HIRE_BYTES_MAX)?;
         self.hires.put(&run, row);
         if let Some(Title { name, link }) = title {
             let [name, file] = [name, link].map(|text| head(&text, NAME_BYTES_MAX).to_owned());
@@ -211,7 +215,7 @@ impl State {
     /// Those whose runs go on are passed over.
     pub(crate) fn settle_hires(&mut self, runs: &[RunId]) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTH)?;
-        at_most("number of hires to settle", runs.len(), JOBS_PER_PROPOSAL_MAX)?;
+        at_most("number of runner jobs to report", runs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for run in runs {
             let is_over = self.run(*run).is_none_or(|run| run.has_ended());
             if let Some(hire) = self.hire(*run).filter(|_| is_over) {
@@ -231,7 +235,11 @@ impl State {
     }
 
     fn put_bridge(&mut self, name: &str, row: Bridge) -> Result<(), Rejection> {
-        at_most("size of a bridge with its key", row.to_bytes().len(), BRIDGE_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the bridge's settings and key",
+            row.to_bytes().len(),
+            BRIDGE_BYTES_MAX,
+        )?;
         let goes = row.removed && row.sessions.is_empty() && self.hires_of(name).next().is_none();
         self.bridges.set(&name.to_owned(), (!goes).then(|| Arc::new(row)));
         Ok(())

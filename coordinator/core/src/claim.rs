@@ -30,7 +30,7 @@ impl State {
             }
             parts += 1;
         }
-        at_most("number of claims of a lease", parts + 1, CLAIMS_PER_LEASE_MAX)?;
+        at_most("number of cached steps that the job is running", parts + 1, CLAIMS_PER_LEASE_MAX)?;
         match self.claims.get(&key) {
             None => {
                 let claim = Claim { holder: lease, since: turn.now, waiters: 0, next_place: 0 };

@@ -52,157 +52,167 @@ pub enum Effect {
 /// Why a proposal changed nothing. The `Display` of each is what a person reads.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    #[error("run is not known")]
+    #[error("run not found")]
     RunUnknown,
-    #[error("run has ended")]
+    #[error("the run has already finished")]
     RunEnded,
-    #[error("run is already sealed")]
+    #[error("the run's submission is already complete")]
     RunSealed,
-    #[error("run is not sealed")]
+    #[error("the run is still being submitted")]
     RunNotSealed,
-    #[error("chunk begins at job {given}, the run has {admitted}")]
+    #[error("the batch of jobs starts at job {given}, but the run has {admitted} jobs")]
     ChunkOffset { given: u32, admitted: u32 },
-    #[error("plan is of revision {given}, the run is at {current}")]
+    #[error("the plan is for revision {given} of the run, which is now at revision {current}")]
     PlanRevision { given: u32, current: u32 },
-    #[error("every job of the run is planned already")]
+    #[error("every job of the run is already planned")]
     PlanComplete,
-    #[error("request id was used with another body")]
+    #[error("this request id was already used for a different request")]
     RequestBodyDiffers,
     #[error(
-        "no room for more {what}: the farm has {there} of at most {max}, {yours} of them for you, and nobody may take more than is left: {remedy}"
+        "too many {what}: the farm holds {there} of at most {max}, of which {yours} are yours, and one client cannot hold more than remain free; {remedy}"
     )]
     NoRoom { what: &'static str, yours: u64, there: u64, max: u64, remedy: &'static str },
-    #[error(
-        "no room for more {what}, of which there are {max}: remove some, or wait until some are over"
-    )]
+    #[error("too many {what} (the limit is {max}); remove some or wait until some finish")]
     Full { what: &'static str, max: u64 },
-    #[error("no room for more {what}, of which there are {max}: remove some")]
+    #[error("too many {what} (the limit is {max}); remove some first")]
     Crowded { what: &'static str, max: u64 },
-    #[error("job key `{0}` is in the run already")]
+    #[error("the run already has a job with the key `{0}`")]
     JobKeyRepeated(String),
-    #[error("a limit is exceeded: {what} is {given}, at most {max}")]
+    #[error("the {what} is {given}, but the limit is {max}")]
     Limit { what: &'static str, given: u64, max: u64 },
-    #[error("job is not waiting for an agent")]
+    #[error("the job is not queued")]
     JobNotQueued,
-    #[error("key of the job runs as many legs as it may")]
+    #[error("the job's matrix has reached its `max-parallel` limit")]
     MaxParallel,
-    #[error("run still goes on")]
+    #[error("the run is still in progress")]
     RunGoesOn,
-    #[error("nothing of the run failed or was cancelled")]
+    #[error("the run has no failed or cancelled jobs to retry")]
     NothingToRetry,
-    #[error("job is not known")]
+    #[error("job not found")]
     JobUnknown,
-    #[error("result does not come too late")]
+    #[error("the result is not stale")]
     NotStale,
-    #[error("another one has the concurrency group")]
+    #[error("another run or job holds the concurrency group")]
     GroupTaken,
-    #[error("agent is not known")]
+    #[error("agent not found")]
     AgentUnknown,
-    #[error("agent has left and takes no more work")]
+    #[error("the agent has left the farm and accepts no more jobs")]
     AgentRetired,
-    #[error("agent is cordoned, drained or leaving, and gets no work")]
+    #[error("the agent is cordoned, draining or shutting down and accepts no jobs")]
     AgentCordoned,
-    #[error("agent was removed and may not come back: use another name")]
+    #[error("an agent with this name was removed and cannot rejoin; use another name")]
     AgentRemoved,
-    #[error("incarnation is not the agent's current one")]
+    #[error("the agent has restarted since it sent this request")]
     IncarnationStale,
-    #[error("agent holds a lease")]
+    #[error("the agent is still running a job")]
     AgentBusy,
-    #[error("agent has no room")]
+    #[error("the agent has no free capacity")]
     AgentFull,
-    #[error("agent lacks label `{0}`")]
+    #[error("the agent does not have label `{0}`")]
     LabelMissing(String),
-    #[error("job does not run on machines of this kind")]
+    #[error("the job's `spot` setting excludes this agent")]
     SpotPolicy,
-    #[error("lease is not held under this epoch")]
+    #[error("the agent no longer holds the job's lease")]
     LeaseStale,
     #[error(
-        "artifact `{name}` is there already, from job `{job}`: choose another name, or set `overwrite: true` to replace it"
+        "job `{job}` already uploaded an artifact named `{name}`; choose another name, or set `overwrite: true` to replace it"
     )]
     ArtifactTaken { name: String, job: String },
-    #[error("claim is not held by this lease")]
+    #[error("this job does not hold the claim on the cached step")]
     ClaimNotHeld,
-    #[error("too many wait for this claim")]
+    #[error("too many jobs are waiting for this cached step")]
     ClaimFull,
-    #[error("replica is not known")]
+    #[error("coordinator not found")]
     ReplicaUnknown,
-    #[error("replica was removed from the group; begin with an empty directory")]
+    #[error("this coordinator was removed from the cluster; start it with an empty data directory")]
     ReplicaRemoved,
-    #[error("replica and directory do not belong together")]
+    #[error("the data directory belongs to a different coordinator")]
     ReplicaDiffers,
-    #[error("feature level {level} cannot be used or set, the group is at {current}")]
+    #[error("feature level {level} is not available; the cluster is at level {current}")]
     FeatureLevel { level: u32, current: u32 },
-    #[error("replica is the last one of the group")]
+    #[error("this is the cluster's last coordinator")]
     ReplicaLast,
-    #[error("token is not known")]
+    #[error("join token not found")]
     TokenUnknown,
-    #[error("another token has this id")]
+    #[error("another join token has this id")]
     TokenDiffers,
-    #[error("token has expired")]
+    #[error("the join token has expired")]
     TokenExpired,
-    #[error("token was used as often as it may be")]
+    #[error("the join token has no uses left")]
     TokenUsedUp,
-    #[error("token is bound to another name")]
+    #[error("the join token was created for a different name")]
     TokenName,
-    #[error("name has other characters than letters, digits, `-`, `_` and `.`")]
+    #[error("a name may contain only letters, digits, `-`, `_` and `.`")]
     MemberName,
-    #[error("name belongs to another key")]
+    #[error("this name is already in use with a different key")]
     MemberDiffers,
-    #[error("it was denied to the cluster")]
+    #[error("access was revoked with `stead deny`")]
     Denied,
-    #[error("it is not denied")]
+    #[error("this identity is not on the deny list")]
     NotDenied,
-    #[error("name has grants: it goes to the key that had it, or by a token that is bound to it")]
+    #[error(
+        "this name has grants, so logging in under it requires its previous key or a join token created with `--name`"
+    )]
     NameGranted,
-    #[error("project is not known")]
+    #[error("project not found")]
     ProjectUnknown,
-    #[error("project is being removed: its name is free when its runs have ended")]
+    #[error("the project is being removed; its name becomes available when its runs have finished")]
     ProjectRemoved,
-    #[error("a new project's name has at most 64 letters in lower case, digits, `.`, `_` and `-`")]
+    #[error(
+        "a project name may contain only lower-case letters, digits, `.`, `_` and `-`, and at most 64 characters"
+    )]
     ProjectName,
     #[error(
-        "repository `{repository}` belongs to project `{project}`: take it from that one first"
+        "repository `{repository}` belongs to project `{project}`; remove it from that project first"
     )]
     RepositoryTaken { repository: String, project: ProjectName },
-    #[error("no room for more {what} of the project, which has {has} of at most {max}: {remedy}")]
+    #[error("the project has too many {what} ({has}, and the limit is {max}); {remedy}")]
     ProjectFull { what: &'static str, has: u32, max: u32, remedy: &'static str },
-    #[error("project holds as many slots as it may")]
+    #[error("the project has reached its slot limit")]
     ProjectSlots,
-    #[error("project runs nothing of forks: `stead project set NAME --forks ask` changes that")]
+    #[error(
+        "workflows from forks are disabled for this project; enable them with `stead project set NAME --forks ask`"
+    )]
     ForksOff,
-    #[error("`vouch` is for one name, with the right to `run` at least")]
+    #[error("`vouch` can be granted only to a single name, together with `run` or `manage`")]
     Vouch,
-    #[error("the right to do this was taken away meanwhile")]
+    #[error("you no longer have permission to do this")]
     RightLost,
-    #[error("who vouched for the run no longer does: submit it anew")]
+    #[error("the run's submitter no longer has the `vouch` permission; submit the run again")]
     VouchLost,
-    #[error("farm was restored, and waits for `stead cluster resume`")]
+    #[error("the farm is paused after a restore, until an admin runs `stead cluster resume`")]
     Held,
-    #[error("bridge is not known")]
+    #[error("bridge not found")]
     BridgeUnknown,
     #[error(
-        "a bridge of this name has another forge, address, project or `--foreign`: choose another `--name`, or remove it first"
+        "a bridge with this name exists with a different forge, address, project or `--foreign` setting; choose another `--name`, or remove that bridge first"
     )]
     BridgeDiffers,
-    #[error("bridge `{bridge}` has the label `{label}` there: choose other `--labels`")]
+    #[error(
+        "bridge `{bridge}` already serves label `{label}` at this address; choose other `--labels`"
+    )]
     LabelTaken { label: String, bridge: String },
-    #[error("the bridge has hired since")]
+    #[error("the bridge has provisioned other runners since this request was made")]
     HiredMeanwhile,
-    #[error("run was a job of a forge's CI: run it again there")]
+    #[error("this run was a self-hosted runner job for a forge; re-run it on the forge")]
     RunHired,
-    #[error("forge is not known: `stead forge list` names them, `stead forge add` adds one")]
+    #[error(
+        "forge not found; list forges with `stead forge list`, or add one with `stead forge add`"
+    )]
     ForgeUnknown,
-    #[error("repository `{0}` is at this forge: take it from its project first")]
+    #[error("repository `{0}` still uses this forge; remove the repository from its project first")]
     ForgeInUse(String),
-    #[error("repository is not connected: `stead project add NAME --repository FORGE:OWNER/NAME`")]
+    #[error(
+        "the repository is not connected; connect it with `stead project add NAME --repository FORGE:OWNER/NAME`"
+    )]
     RepositoryUnknown,
-    #[error("event is not known, or no longer kept")]
+    #[error("event not found; old events are deleted")]
     EventUnknown,
-    #[error("event has ended, and waits for nobody")]
+    #[error("the event is finished and is not waiting for approval")]
     EventEnded,
-    #[error("that is known already")]
+    #[error("this change was already recorded")]
     NoNews,
-    #[error("link was used or is over: `stead web` prints another")]
+    #[error("this sign-in link was already used or has expired; run `stead web` for a new one")]
     LinkUsed,
     /// By a rule of promotion.
     #[error("{0}")]

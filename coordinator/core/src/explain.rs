@@ -133,7 +133,7 @@ impl State {
     /// Ends queued jobs that waited too long for an agent which nobody knows of. Those
     /// that one could run by now are left alone.
     pub(crate) fn give_up(&mut self, turn: &mut Turn, jobs: &[JobId]) -> Result<(), Rejection> {
-        at_most("number of jobs to give up", jobs.len(), JOBS_PER_PROPOSAL_MAX)?;
+        at_most("number of jobs to time out", jobs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for &id in jobs {
             let Some(job) = self.job(id) else { continue };
             let started = self.run(job.run).is_some_and(Run::is_started);
@@ -141,7 +141,7 @@ impl State {
                 continue;
             }
             if let Some(wait) = self.hopeless(&Lane::of(job)) {
-                let why = format!("it waited too long: {}", wait.in_a_row());
+                let why = self.notes().queue_timeout(wait.in_a_row(self.notes()));
                 self.finish_job(turn, id, Outcome::failure(FailureClass::Config, &why));
             }
         }
@@ -165,7 +165,7 @@ impl State {
             Err(Unmet::NotYet(lacks)) => lacks,
             Err(Unmet::Never(why)) => vec![why],
             Ok(()) if request.stage == RequestStage::Asks => {
-                vec!["it is about to go on".to_owned()]
+                vec!["all rules are met".to_owned()]
             }
             Ok(()) => {
                 let holder = self.holder_of_target(project, request)?;

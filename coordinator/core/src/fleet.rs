@@ -5,7 +5,7 @@ use steading_model::{AgentId, Incarnation, RequestId, Role};
 
 use crate::effect::{Effect, Rejection};
 use crate::identity::{REMOVED, subject};
-use crate::job::{WAS_CANCELLED, cancelled};
+use crate::job::cancelled;
 use crate::level::LEVEL_SECOND;
 use crate::limits::{DENIED_MAX, at_most, one_more};
 use crate::proposal::Lease;
@@ -44,7 +44,7 @@ impl State {
             let cancelling = self.is_cancelling(lease);
             self.end_lease(turn, lease);
             if cancelling {
-                self.finish_job(turn, job, cancelled(WAS_CANCELLED));
+                self.finish_job(turn, job, cancelled(&self.notes().job_cancelled()));
                 continue;
             }
             self.remember_attempt(turn, job, None);

@@ -172,7 +172,7 @@ impl State {
         };
         let replaced: Vec<Member> = row.pending.extract_if(.., |it| !stays(*it)).collect();
         if row.pending.len() >= GROUP_PENDING_MAX {
-            let why = format!("{GROUP_PENDING_MAX} others wait for concurrency group `{}`", key.1);
+            let why = self.notes().group_queue_full(GROUP_PENDING_MAX, &key.1);
             self.cancel_member(turn, member, &why);
             return;
         }
@@ -184,10 +184,10 @@ impl State {
         self.groups.put(&key, row);
         self.ask_for_way(turn, member);
         if cancel && !self.keeps_its_place(holder) && !self.take_turns(member, holder) {
-            let why = format!("{member} cancels what goes on in concurrency group `{}`", key.1);
+            let why = self.notes().cancelled_in_progress(member, &key.1);
             self.cancel_member(turn, holder, &why);
         }
-        let why = format!("{member} took its place in line for concurrency group `{}`", key.1);
+        let why = self.notes().replaced_in_queue(member, &key.1);
         for other in replaced {
             self.cancel_member(turn, other, &why);
         }
@@ -295,11 +295,8 @@ impl State {
             let others = cycle.iter().filter(|other| **other != youngest);
             let others: Vec<String> = others.map(RunId::to_string).collect();
             let why = match others.as_slice() {
-                [] => format!("a job of it waits for concurrency group `{group}`, which it has"),
-                _ => format!(
-                    "deadlock at concurrency group `{group}`: it and {} wait for each other",
-                    others.join(", ")
-                ),
+                [] => self.notes().deadlock_within_run(group),
+                _ => self.notes().deadlock_between_runs(group, others.join(", ")),
             };
             self.cancel_by_itself(turn, youngest, &why);
             // Where it was cancelled before, what it still has to clean up closes the cycle.

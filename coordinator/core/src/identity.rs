@@ -92,10 +92,14 @@ impl State {
     }
 
     pub(crate) fn create_token(&mut self, turn: &Turn, token: NewToken) -> Result<(), Rejection> {
-        at_most("size of a token's id", token.id.len(), TOKEN_ID_BYTES_MAX)?;
-        at_most("size of a pool's name", token.pool.len(), NAME_BYTES_MAX)?;
-        at_most("number of uses of a token", token.uses as usize, TOKEN_USES_MAX as usize)?;
-        at_most("life of a token", token.ttl_ms as usize, TOKEN_MS_MAX as usize)?;
+        at_most("length of the join token id", token.id.len(), TOKEN_ID_BYTES_MAX)?;
+        at_most("length of the pool name", token.pool.len(), NAME_BYTES_MAX)?;
+        at_most("number of uses of the join token", token.uses as usize, TOKEN_USES_MAX as usize)?;
+        at_most(
+            "lifetime of the join token in milliseconds",
+            token.ttl_ms as usize,
+            TOKEN_MS_MAX as usize,
+        )?;
         if !token.name.is_empty() {
             check_name(token.role, &token.name)?;
         }
@@ -251,7 +255,7 @@ impl State {
         }
         let retired = Timestamp::default();
         let row = Authority { storage_id, certificate, ancestors, added: turn.now, retired };
-        at_most("size of a CA's certificates", row.to_bytes().len(), AUTHORITY_BYTES_MAX)?;
+        at_most("size in bytes of the CA certificates", row.to_bytes().len(), AUTHORITY_BYTES_MAX)?;
         let authorities = &self.authorities;
         if authorities.get(&row.storage_id).is_none() && authorities.len() >= AUTHORITIES_MAX {
             let retired = self.authorities().filter(|known| known.retired != retired);
@@ -282,7 +286,7 @@ impl State {
         reason: &str,
         by: Principal,
     ) -> Result<(), Rejection> {
-        at_most("size of a name", subject.len(), 2 * NAME_BYTES_MAX)?;
+        at_most("length of the name", subject.len(), 2 * NAME_BYTES_MAX)?;
         if self.is_denied(&subject) {
             return Ok(());
         }

@@ -15,19 +15,19 @@ const META_KEY: &[u8] = &[0];
 /// Why rows are no state. The image is damaged, or of a later version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    #[error("there are rows, but not the one with the counters")]
+    #[error("the row that holds the counters is missing")]
     MetaMissing,
-    #[error("a key is empty, or names the unknown table {0:?}")]
+    #[error("a key is empty or refers to unknown table {0:?}")]
     Table(Option<u8>),
-    #[error("a row of table {table} cannot be read")]
+    #[error("cannot decode a row of table {table}")]
     Row {
         table: u8,
         #[source]
         source: DecodeError,
     },
-    #[error("a row of table {table} does not belong to its key")]
+    #[error("a row of table {table} does not match its key")]
     KeyDiffers { table: u8 },
-    #[error("{job} is of {run}, which is not there")]
+    #[error("{job} belongs to {run}, which is missing")]
     RunMissing { job: JobId, run: RunId },
 }
 

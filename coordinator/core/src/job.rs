@@ -13,6 +13,7 @@ use crate::deploys::{Deploy, RequestStage};
 use crate::effect::{Effect, Rejection};
 use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::{DEPLOY_BYTES_MAX, at_most};
+use crate::notes::Notes;
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, JobStatus, Matrix, Member, Run};
 use crate::state::{State, Step, Turn};
@@ -25,10 +26,10 @@ impl State {
         mut job: NewJob,
     ) -> Result<(), Rejection> {
         let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
-        at_most("number of labels of a job", job.labels.len(), LABELS_MAX)?;
+        at_most("number of labels of the job", job.labels.len(), LABELS_MAX)?;
         let (size_max, deploy) = (JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX, job.deploy.take());
         // As the version before counts it, which has no bytes for the last three fields.
-        at_most("size of a job's definition", job.to_bytes().len() - 3, size_max)?;
+        at_most("size in bytes of the job definition", job.to_bytes().len() - 3, size_max)?;
         if job.locks().is_some() {
             self.check_level(LEVEL_SIXTH)?;
         }
@@ -83,13 +84,17 @@ impl State {
         // Also of one that ends at once: a retry must not let it run unasked.
         if let Some(definition) = deploy.clone() {
             self.check_level(LEVEL_SIXTH)?;
-            at_most("size of what a job deploys", definition.to_bytes().len(), DEPLOY_BYTES_MAX)?;
+            at_most(
+                "size in bytes of the job's deployment settings",
+                definition.to_bytes().len(),
+                DEPLOY_BYTES_MAX,
+            )?;
             self.deploys.put(&id, Deploy { definition, request: 0 });
         }
         if let Some(outcome) = decided {
             self.finish_job(turn, id, outcome);
         } else if failed {
-            self.cancel_job(turn, id, SIBLING_FAILED);
+            self.cancel_job(turn, id, &self.notes().fail_fast());
         } else if let Some(deploy) = deploy {
             self.open_request(turn, id, deploy, None);
         } else if waits && self.run(run).is_some_and(Run::is_started) {
@@ -103,9 +108,7 @@ impl State {
     fn label_by_trust(&self, run: RunId, labels: &mut Vec<String>) -> Option<Outcome> {
         let trust = self.run(run)?.definition.tenancy.as_ref()?.trust;
         if let Some(label) = labels.iter().find(|label| label.starts_with(FOREIGN_PREFIX)) {
-            let message = format!(
-                "`runs-on` has `{label}`: the farm alone puts `{FOREIGN_PREFIX}` before labels, leave it out"
-            );
+            let message = self.notes().reserved_label(label, FOREIGN_PREFIX);
             return Some(Outcome::failure(FailureClass::Config, &message));
         }
         if trust == Trust::Foreign {
@@ -151,24 +154,24 @@ impl State {
         self.matrices.put(&matrix, Matrix { failed: true, ..row });
         let legs = self.legs_of(run, key).filter(|job| job.definition.fail_fast);
         for leg in Vec::from_iter(legs.map(|job| job.id)) {
-            self.cancel_job(turn, leg, SIBLING_FAILED);
+            self.cancel_job(turn, leg, &self.notes().fail_fast());
         }
     }
 
     /// What is to be said of a job's end. The outcome of one that was cancelled while it ran does not know why.
-    pub fn why_ended<'j>(&self, job: &'j Job) -> &'j str {
-        let Some(outcome) = job.outcome() else { return "" };
+    pub fn why_ended(&self, job: &Job) -> String {
+        let Some(outcome) = job.outcome() else { return String::new() };
         let has_failed_before = |leg: &Job| {
             leg.finished <= job.finished && leg.definition.fail_fast && leg.fails_its_run()
         };
         let is_for_sibling = outcome.conclusion == Conclusion::Cancelled
-            && matches!(&*outcome.message, "" | "cancelled" | WAS_CANCELLED)
+            && names_no_cause(&outcome.message)
             && job.definition.fail_fast
             && self
                 .run(job.run)
                 .is_some_and(|run| run.cancel.as_ref().is_none_or(|it| it.at > job.finished))
             && self.legs_of(job.run, &job.definition.key).any(has_failed_before);
-        if is_for_sibling { SIBLING_FAILED } else { &outcome.message }
+        if is_for_sibling { Notes::Current.fail_fast() } else { outcome.message.clone() }
     }
 
     /// The jobs of one key.
@@ -211,8 +214,11 @@ impl State {
     }
 }
 
-pub(crate) const WAS_CANCELLED: &str = "it was cancelled";
-const SIBLING_FAILED: &str = "another leg of the matrix failed, and `fail-fast` is on";
+/// Whether the message of a cancelled job only repeats that it was cancelled.
+pub fn names_no_cause(message: &str) -> bool {
+    matches!(message, "" | "cancelled")
+        || [Notes::Current, Notes::UpToLevel13].iter().any(|it| it.job_cancelled() == message)
+}
 
 pub(crate) fn cancelled(why: &str) -> Outcome {
     Outcome::decided(Conclusion::Cancelled, Some(FailureClass::Cancelled), why)

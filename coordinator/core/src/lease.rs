@@ -6,7 +6,7 @@ use steading_model::limits::{
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Work};
 
 use crate::effect::{Effect, Rejection};
-use crate::job::{WAS_CANCELLED, cancelled};
+use crate::job::cancelled;
 use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::at_most;
 use crate::proposal::{Assignment, Lease, Outcome};
@@ -127,7 +127,7 @@ impl State {
         at_most("number of leases in a proposal", leases.len(), max)?;
         for &lease in leases {
             if self.leased_job(lease).is_some() {
-                self.lose(turn, lease, "its agent fell silent for longer than its lease");
+                self.lose(turn, lease, &self.notes().lease_expired());
             }
         }
         Ok(())
@@ -139,7 +139,7 @@ impl State {
         let Some((agent, incarnation)) = self.end_lease(turn, lease) else { return };
         turn.effects.push(Effect::Revoke { agent, incarnation, lease });
         if cancelling {
-            self.finish_job(turn, lease.work.job, cancelled(WAS_CANCELLED));
+            self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled()));
         } else {
             // Its machine went before it could give the job back.
             let had_notice = self.agent(agent).is_some_and(|it| it.leaves != Default::default());
@@ -158,13 +158,13 @@ impl State {
             return;
         }
         match cancelling {
-            true => self.finish_job(turn, lease.work.job, cancelled(WAS_CANCELLED)),
+            true => self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled())),
             false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
             // It may have gone well: as a failure it would set off the jobs that take it back.
             false => self.finish_job(
                 turn,
                 lease.work.job,
-                cancelled(&format!("the farm was restored{NOT_REPEATED}")),
+                cancelled(&self.notes().deployment_not_repeated("the farm was restored")),
             ),
         }
     }
@@ -180,20 +180,20 @@ impl State {
         self.end_lease(turn, lease).ok_or(Rejection::LeaseStale)?;
         let job = lease.work.job;
         match (started, class) {
-            _ if cancelling => self.finish_job(turn, job, cancelled(WAS_CANCELLED)),
+            _ if cancelling => self.finish_job(turn, job, cancelled(&self.notes().job_cancelled())),
             // Nothing was tried, so nothing is counted.
             (false, class) if class.is_infrastructure() => self.requeue(turn, job),
             // This agent cannot do it, another may. Counted, so that a job that no agent
             // wants ends some day.
             (false, class) => {
-                let outcome = Outcome::failure(class, "no agent could start it");
+                let outcome = Outcome::failure(class, &self.notes().no_agent_could_start());
                 self.retry_or_finish(turn, lease.work, outcome);
             }
             (true, FailureClass::Cancelled) => {
-                self.finish_job(turn, job, cancelled(WAS_CANCELLED));
+                self.finish_job(turn, job, cancelled(&self.notes().job_cancelled()));
             }
             (true, class) => {
-                let outcome = Outcome::failure(class, "its agent gave it back");
+                let outcome = Outcome::failure(class, &self.notes().agent_stopped_job());
                 if class.is_infrastructure() {
                     self.retry_or_finish(turn, lease.work, outcome);
                 } else {
@@ -287,7 +287,10 @@ impl State {
             self.finish_job(
                 turn,
                 work.job,
-                Outcome { message: format!("{}{NOT_REPEATED}", outcome.message), ..outcome },
+                Outcome {
+                    message: self.notes().deployment_not_repeated(&outcome.message),
+                    ..outcome
+                },
             );
         } else if left {
             let pool = job.agent.filter(|_| preempted).and_then(|agent| self.agent(agent));
@@ -300,7 +303,7 @@ impl State {
             });
             self.requeue(turn, work.job);
         } else {
-            let message = format!("{} (attempt {}, the last one)", outcome.message, work.attempt);
+            let message = self.notes().last_attempt(&outcome.message, work.attempt);
             self.finish_job(turn, work.job, Outcome { message, ..outcome });
         }
     }
@@ -328,13 +331,10 @@ impl State {
     pub(crate) fn requeue(&mut self, turn: &mut Turn, id: JobId) {
         if !self.may_begin_again(id) {
             let lost =
-                Outcome::failure(FailureClass::AgentLost, "it had begun, and is not repeated");
+                Outcome::failure(FailureClass::AgentLost, &self.notes().started_and_not_repeated());
             return self.finish_job(turn, id, lost);
         }
         self.edit_job(turn, id, |job| job.status = JobStatus::Queued);
         turn.dispatch = true;
     }
 }
-
-const NOT_REPEATED: &str =
-    "; a deploy is not repeated by itself: look at what it did, then `stead retry`";

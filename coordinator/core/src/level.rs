@@ -54,10 +54,13 @@ pub(crate) const LEVEL_TWELFTH: u32 = 12;
 /// From here on the leader may take back that the windows of an environment are open.
 pub const LEVEL_THIRTEENTH: u32 = 13;
 
+/// From here on the sentences that rows store have their current wording: see `notes.rs`.
+pub(crate) const LEVEL_FOURTEENTH: u32 = 14;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_THIRTEENTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_FOURTEENTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -44,6 +44,7 @@ mod lock;
 mod members;
 #[cfg(any(test, feature = "testkit"))]
 pub mod mutation;
+mod notes;
 mod oidc;
 mod outstanding;
 pub mod placement;
@@ -88,6 +89,7 @@ pub use hiring::{Bridge, BridgeLabel, ForgeJob, ForgeRunner, Hire, NewBridge, Ti
 pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
 pub use index::Load;
+pub use job::names_no_cause;
 pub use level::{
     FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH,
     LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,

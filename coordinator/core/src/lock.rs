@@ -124,7 +124,7 @@ impl State {
                 let keys = [member, Member::Run { run: id }].map(|it| Some(self.group_of(it)?.0));
                 let wanted = keys.into_iter().flatten().find_map(|key| {
                     let by = self.group(&key)?.pending.iter().find(|it| self.goes_back(**it))?;
-                    Some(format!("{by}, of a rollback, wants concurrency group `{}`: `stead retry` asks anew", key.1))
+                    Some(self.notes().group_needed_by_rollback(by, &key.1))
                 });
                 in_the_way
                     .extend(wanted.filter(|_| !self.goes_back(member)).map(|why| (lock.id, why)));

@@ -68,7 +68,7 @@ impl State {
             (Rotation::First | Rotation::Planned, Some(_)) => return Ok(()),
         };
         let row = SigningKey { public, sealed, from };
-        at_most("size of a key", row.to_bytes().len(), KEY_BYTES_MAX)?;
+        at_most("size in bytes of the key", row.to_bytes().len(), KEY_BYTES_MAX)?;
         let gone = self.keys.iter().map(|(id, _)| id.clone()).filter(|id| !stay.contains(id));
         self.keys.remove_all(gone.collect());
         self.keys.put(&row.public.id.clone(), row);
@@ -87,7 +87,11 @@ impl State {
         for name in [&name, &issuer.client] {
             SpiffeId::new("cluster", Role::Client, name).map_err(|_| Rejection::MemberName)?;
         }
-        at_most("size of an issuer with its keys", issuer.to_bytes().len(), ISSUER_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the issuer's settings and keys",
+            issuer.to_bytes().len(),
+            ISSUER_BYTES_MAX,
+        )?;
         one_more_kept("issuers", self.issuers.len(), ISSUERS_MAX)?;
         self.issuers.put(&name, issuer);
         Ok(())

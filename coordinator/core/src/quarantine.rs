@@ -36,7 +36,7 @@ impl State {
         by: Principal,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        at_most("size of an agent's name", agent.len(), NAME_BYTES_MAX)?;
+        at_most("length of the agent name", agent.len(), NAME_BYTES_MAX)?;
         // One that began later would let the agent write until then.
         let since = since.min(turn.now);
         match self.quarantine(agent) {

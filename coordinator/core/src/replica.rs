@@ -246,5 +246,5 @@ fn check_replica(storage_id: &str, endpoint: &str) -> Result<(), Rejection> {
     if storage_id.len() != STORAGE_ID_LEN || !storage_id.bytes().all(digit) {
         return Err(Rejection::ReplicaDiffers);
     }
-    at_most("size of an endpoint", endpoint.len(), NAME_BYTES_MAX)
+    at_most("length of the endpoint", endpoint.len(), NAME_BYTES_MAX)
 }

@@ -34,7 +34,7 @@ impl State {
         if self.repeated(turn.now, request)?.is_some() {
             return Ok(());
         }
-        at_most("number of keys to plan again", again.len(), JOBS_PER_RUN_MAX)?;
+        at_most("number of jobs to retry", again.len(), JOBS_PER_RUN_MAX)?;
         let run = self.run(id).ok_or(Rejection::RunUnknown)?;
         if run.definition.is_hired() {
             return Err(Rejection::RunHired);

@@ -136,7 +136,7 @@ impl State {
         if run.complete {
             return Err(Rejection::PlanComplete);
         }
-        at_most("number of ended jobs seen", seen as usize, run.needed_ended as usize)?;
+        at_most("number of finished jobs", seen as usize, run.needed_ended as usize)?;
         self.edit_run(turn, id, |run| {
             run.revision += 1;
             run.needed_planned = run.needed_planned.max(seen);
@@ -250,7 +250,7 @@ impl State {
     }
 
     pub(crate) fn retire_runs(&mut self, turn: &mut Turn, runs: &[RunId]) -> Result<(), Rejection> {
-        at_most("number of runs to retire", runs.len(), RUNS_PER_RETIREMENT_MAX)?;
+        at_most("number of runs to delete", runs.len(), RUNS_PER_RETIREMENT_MAX)?;
         let bounded = self.is_at(LEVEL_SECOND);
         let mut left = if bounded { ROWS_PER_RETIREMENT_MAX } else { usize::MAX };
         for &id in runs {
@@ -422,5 +422,5 @@ fn fails(job: &NewJob) -> bool {
 pub(crate) fn check_size(run: &NewRun) -> Result<(), Rejection> {
     // As the version before counts it, which has no byte for the lack of a tenancy.
     let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
-    at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)
+    at_most("size in bytes of the run definition", size, RUN_DEFINITION_BYTES_MAX)
 }

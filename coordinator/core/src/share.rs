@@ -11,8 +11,8 @@ use crate::limits::{JOBS_MAX, REQUEST_IDS_MAX, ROWS_ADMITTED_MAX};
 use crate::state::State;
 
 /// What makes room again, for people.
-const RUNS_END: &str = "cancel runs, or try again when some have ended";
-const IDS_EXPIRE: &str = "each is remembered for a day, try again later";
+const RUNS_END: &str = "cancel some runs, or try again when some have finished";
+const IDS_EXPIRE: &str = "request ids are retained for a day, so try again later";
 
 impl State {
     /// Jobs, and what is remembered of them: what fills the memory.

@@ -72,7 +72,7 @@ impl State {
         self.check_level(LEVEL_SECOND)?;
         at_most("number of pools", slot_ms_by_pool.len(), USAGE_PER_MONTH_MAX)?;
         for (pool, slot_ms) in slot_ms_by_pool {
-            at_most("size of a pool's name", pool.len(), POOL_NAME_BYTES_MAX)?;
+            at_most("length of the pool name", pool.len(), POOL_NAME_BYTES_MAX)?;
             self.add_usage(turn, OFFERED.to_owned(), pool, slot_ms);
         }
         Ok(())

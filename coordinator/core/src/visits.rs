@@ -44,7 +44,7 @@ impl State {
         if let Some((_, first)) = own.iter().min().filter(|_| own.len() >= VISITS_OF_ONE_MAX) {
             self.visits.set(first, None);
         }
-        one_more("sessions on the page", self.visits.len(), VISITS_MAX)?;
+        one_more("web sessions", self.visits.len(), VISITS_MAX)?;
         self.visits.put(hash, Visit { is_link: true, until: turn.now.plus_ms(LINK_MS), ..visit });
         Ok(())
     }

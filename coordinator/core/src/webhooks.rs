@@ -60,7 +60,11 @@ impl State {
         self.configure(project)?;
         self.check_right(by, project.name.as_str(), Right::Manage, false)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
-        at_most("size of a webhook", webhook.to_bytes().len(), ROW_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the webhook's settings",
+            webhook.to_bytes().len(),
+            ROW_BYTES_MAX,
+        )?;
         let key = (project.id, name);
         let last = self.webhooks.get(&key).map_or(0, |it| it.last);
         match webhook {

@@ -97,7 +97,7 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         status: status.into(),
         conclusion: conclusion.map_or(v1::Conclusion::Unspecified, Into::into).into(),
         failure_class: class.map_or(v1::FailureClass::Unspecified, Into::into).into(),
-        message: state.why_ended(job).to_owned(),
+        message: state.why_ended(job),
         attempt: job.attempts,
         agent: agent.map_or_else(String::new, |agent| agent.definition.name.clone()),
         queued_ms: job.queued.as_ms(),

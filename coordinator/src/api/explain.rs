@@ -283,7 +283,7 @@ fn of_job(
                 false => String::new(),
             };
             let message = match state.why_ended(job) {
-                "" | "cancelled" => String::new(),
+                message if steading_core::names_no_cause(&message) => String::new(),
                 message => format!(": {message}"),
             };
             format!("{}{class}{place}{message}", outcome.conclusion)
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn who_waits_for_an_agent_is_told_what_pools_do_and_not_of_pods_that_are_gone() {
         let gone = |name: &str| Wait::NotConnected { agents: vec![name.to_owned()] };
-        assert_eq!(sentence(&Wait::NoAgent, None), "no agent is known");
+        assert_eq!(sentence(&Wait::NoAgent, None), "the farm has no agents");
         for wait in [Wait::NoAgent, gone("p-00000000aa")] {
             assert_eq!(sentence(&wait, Some("p grows")), "no agent is available yet: p grows");
         }

@@ -80,7 +80,11 @@ impl State {
         {
             return Err(Rejection::ForgeInUse(user.to_owned()));
         }
-        at_most("size of a forge with its token", account.to_bytes().len(), ROW_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the forge's settings and token",
+            account.to_bytes().len(),
+            ROW_BYTES_MAX,
+        )?;
         self.accounts.set(&name, account.map(Arc::new));
         at_most("number of forges", self.accounts.len(), FORGES_MAX)
     }
@@ -93,7 +97,7 @@ impl State {
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FIFTH)?;
         self.account(&new.forge).ok_or(Rejection::ForgeUnknown)?;
-        at_most("size of a repository's secrets", new.to_bytes().len(), ROW_BYTES_MAX)?;
+        at_most("size in bytes of the repository's secrets", new.to_bytes().len(), ROW_BYTES_MAX)?;
         let is_it =
             |it: &Repository| (&it.definition.forge, it.definition.id) == (&new.forge, new.id);
         if let Some((other, row)) =
@@ -109,7 +113,7 @@ impl State {
         if !project.repositories.contains(&name) {
             self.check_repository_is_free(project.id, &name)?;
             one_more_kept(
-                "repositories of a project",
+                "repositories in the project",
                 project.repositories.len(),
                 PROJECT_PATTERNS_MAX,
             )?;
@@ -132,7 +136,7 @@ impl State {
         is_all: bool,
     ) -> Result<(), Rejection> {
         let row = self.known_repository(name)?.clone();
-        at_most("number of heads", moves.len(), HEADS_PER_PROPOSAL_MAX)?;
+        at_most("number of refs", moves.len(), HEADS_PER_PROPOSAL_MAX)?;
         for moved in moves {
             if self.head(name, &moved.head) == moved.before {
                 self.move_head(name, moved)?;
@@ -171,11 +175,15 @@ impl State {
         repository: &str,
         Move { head, after, .. }: &Move,
     ) -> Result<(), Rejection> {
-        at_most("size of a ref with its commit", head.len() + after.len(), 2 * REF_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the ref and its commit",
+            head.len() + after.len(),
+            2 * REF_BYTES_MAX,
+        )?;
         let row = (!after.is_empty()).then(|| Arc::new(Head { commit: after.clone() }));
         self.heads.set(&(repository.to_owned(), head.clone()), row);
         at_most(
-            "number of branches, tags and pull requests of the farm",
+            "number of branches, tags and pull requests in the farm",
             self.heads.len(),
             HEADS_MAX,
         )

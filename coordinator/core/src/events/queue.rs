@@ -63,7 +63,7 @@ impl State {
         request: Option<&Request>,
     ) -> Result<(), Rejection> {
         let project = self.known_repository(&new.repository)?.definition.project.clone();
-        at_most("size of an event", new.to_bytes().len(), EVENT_BYTES_MAX)?;
+        at_most("size in bytes of the event", new.to_bytes().len(), EVENT_BYTES_MAX)?;
         let key = (project.id, self.events_of(project.id).next_back().map_or(0, |it| it.0) + 1);
         if let Some(request) = request {
             if request.project != project.name {
@@ -79,8 +79,7 @@ impl State {
         }
         let forks_off = self.project(&project.name).is_some_and(|it| it.forks_off);
         let refusal = self.take_news(turn, project.id, &new)?;
-        let refusal =
-            refusal.or((new.foreign && forks_off).then_some("the project runs nothing of forks"));
+        let refusal = refusal.or((new.foreign && forks_off).then(|| self.notes().forks_disabled()));
         let mut row = Event {
             at: turn.now,
             progress: Progress::Done,
@@ -89,7 +88,7 @@ impl State {
             imports: 0,
             commit: new.commit.clone(),
             runs: Vec::new(),
-            notes: refusal.map(str::to_owned).into_iter().collect(),
+            notes: refusal.clone().into_iter().collect(),
             is_told: false,
             definition: new,
         };
@@ -107,13 +106,13 @@ impl State {
             };
             // A stranger may name any commit: one that is the project's own keeps its statuses.
             if asks && alike().all(|it| it.definition.foreign) {
-                self.tell_of_event(turn, key, &mut row, None, "waits for approval");
+                self.tell_of_event(turn, key, &mut row, None, &self.notes().awaiting_approval());
             } else if !asks
                 && alike().any(|it| {
                     it.is_told && it.definition.context(None) == row.definition.context(None)
                 })
             {
-                self.tell_of_event(turn, key, &mut row, None, "is about to start");
+                self.tell_of_event(turn, key, &mut row, None, &self.notes().about_to_start());
             }
         }
         self.set_event(key, Some(row));
@@ -165,7 +164,7 @@ impl State {
             let approved = old.approved.or(old.definition.foreign.then(|| by.clone()));
             let (progress, since) = (Progress::Waits, turn.now);
             let mut row = Event { progress, since, approved, imports: 0, notes: Vec::new(), ..old };
-            self.tell_of_event(turn, key, &mut row, None, "is about to start");
+            self.tell_of_event(turn, key, &mut row, None, &self.notes().about_to_start());
             self.set_event(key, Some(row));
         }
         Ok(())
@@ -229,9 +228,12 @@ impl State {
         if failed {
             self.tell_of_event(turn, key, &mut row, Some(Conclusion::Failure), &end.failure);
         } else if row.is_told {
-            let text =
-                if row.runs.is_empty() { "no workflow runs" } else { "its workflows were started" };
-            self.tell_of_event(turn, key, &mut row, Some(Conclusion::Success), text);
+            let text = if row.runs.is_empty() {
+                self.notes().no_workflow_matched()
+            } else {
+                self.notes().workflows_started()
+            };
+            self.tell_of_event(turn, key, &mut row, Some(Conclusion::Success), &text);
         }
         if let Some(workflows) = &end.workflows {
             self.list_workflows(turn, &row.definition.repository, key.1, workflows);
@@ -261,7 +263,7 @@ impl State {
                 turn,
                 (project, number),
                 Progress::Failed,
-                "the project runs nothing of forks",
+                &self.notes().forks_disabled(),
             );
         }
     }
@@ -269,7 +271,7 @@ impl State {
     pub(super) fn close_events_of(&mut self, project: ProjectId, repository: &str) {
         let its = self.open_of(project).filter(|(_, it)| it.definition.repository == repository);
         for (number, event) in its.map(|(number, it)| (number, it.clone())).collect::<Vec<_>>() {
-            let notes = vec!["its repository was taken from the project".to_owned()];
+            let notes = vec![self.notes().repository_removed()];
             self.set_event(
                 (project, number),
                 Some(Event { progress: Progress::Done, notes, ..event }),
@@ -282,7 +284,7 @@ impl State {
         let may_run = |it: &Event| it.progress != Progress::Asks && !it.definition.kind.is_empty();
         let open = self.open_events().filter(|(_, it)| may_run(it));
         for key in Vec::from_iter(open.map(|it| it.0)) {
-            let why = "the farm was restored: `stead approve` of this event starts it, unless a newer one has come";
+            let why = &self.notes().event_stopped_by_restore();
             self.turn_away(turn, key, Progress::Failed, why);
         }
     }
@@ -334,7 +336,7 @@ impl State {
         turn: &Turn,
         project: ProjectId,
         new: &NewEvent,
-    ) -> Result<Option<&'static str>, Rejection> {
+    ) -> Result<Option<String>, Rejection> {
         if let Cause::Clock { schedule, last } = new.cause {
             let key = (new.repository.clone(), new.file.clone());
             let mut row = Workflow::clone(self.workflows.get(&key).ok_or(Rejection::NoNews)?);
@@ -359,7 +361,7 @@ impl State {
         };
         let is_hooks = new.cause == Cause::Hook && !moved.after.is_empty();
         if is_hooks && known != moved.before && self.events_of(project).any(began_there) {
-            return Ok(Some("a later push was heard of first"));
+            return Ok(Some(self.notes().later_push_came_first()));
         }
         match self.move_head(&new.repository, moved) {
             // No poll would find it again.
@@ -395,9 +397,9 @@ impl State {
             old.repository == repository && *head == moved.head && old.commit != moved.after
         };
         let why = if moved.after.is_empty() {
-            "it has gone, and never ran"
+            &self.notes().closed_before_approval()
         } else {
-            "a newer commit took its place"
+            &self.notes().superseded_by_commit()
         };
         let outdated = self.asking(project).filter(|(_, it)| is_outdated(&it.definition));
         for number in outdated.map(|it| it.0).collect::<Vec<_>>() {
@@ -414,7 +416,12 @@ impl State {
         };
         let older = self.open_of(project).filter(|(_, it)| new.foreign && is_older(it));
         for number in older.map(|it| it.0).collect::<Vec<_>>() {
-            self.turn_away(turn, (project, number), Progress::Done, "a newer event took its place");
+            self.turn_away(
+                turn,
+                (project, number),
+                Progress::Done,
+                &self.notes().superseded_by_event(),
+            );
         }
     }
 
@@ -426,10 +433,10 @@ impl State {
                 turn,
                 (project, number),
                 Progress::Failed,
-                "too many waited for approval",
+                &self.notes().too_many_awaiting_approval(),
             );
         }
-        one_more("events that wait", self.open_of(project).count(), OPEN_MAX)
+        one_more("pending events", self.open_of(project).count(), OPEN_MAX)
     }
 
     fn turn_away(&mut self, turn: &Turn, key: EventKey, progress: Progress, why: &str) {

@@ -101,6 +101,6 @@ impl State {
     fn of_retired(&self, run: RunId) -> About {
         let conclusion =
             self.run(run).and_then(|it| it.conclusion).unwrap_or(Conclusion::Cancelled);
-        About::Words { conclusion: Some(conclusion), text: format!("{run} is no longer kept") }
+        About::Words { conclusion: Some(conclusion), text: self.notes().run_deleted(run) }
     }
 }

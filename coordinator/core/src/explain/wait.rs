@@ -4,6 +4,7 @@ use std::fmt;
 
 use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, RunId, plain_label};
 
+use crate::notes::Notes;
 use crate::rows::Member;
 
 /// Most labels that a sentence names. Rows have it.
@@ -120,22 +121,52 @@ impl Wait {
         }
     }
 
-    /// What a job that is given up keeps of it. Replicas of two versions must write the same, so the
-    /// sentences of what is hopeless change only with a feature level.
-    pub(crate) fn in_a_row(&self) -> String {
-        match self {
+    /// The reason that is stored with a job that timed out in the queue.
+    pub(crate) fn in_a_row(&self, notes: Notes) -> String {
+        let stored = match self {
             Self::NoLabel { label, .. } if label.strip_prefix(ABILITY) == Some("actions") => {
-                "it uses actions, and no agent was started with `--actions`".to_owned()
+                return notes.no_agent_for_actions();
             }
             Self::NoLabel { label, known } => {
                 let known = known.iter().take(LABELS_TOLD_MAX).cloned().collect();
-                Self::NoLabel { label: label.clone(), known }.to_string()
+                &Self::NoLabel { label: label.clone(), known }
             }
-            Self::NoKind { kind: Provisioning::OnDemand } => {
-                format!("`spot: never`, {ALL_ARE_SPOT}")
+            other => other,
+        };
+        stored.why_hopeless(notes).unwrap_or_default()
+    }
+
+    /// Why no known agent could run the job; `None` unless [`Self::is_hopeless`].
+    fn why_hopeless(&self, notes: Notes) -> Option<String> {
+        Some(match self {
+            Self::NoAgent => notes.no_agents(),
+            Self::NoLabel { label, known }
+                if label.starts_with(FOREIGN_PREFIX) && known.is_empty() =>
+            {
+                notes.no_agent_for_untrusted_run()
             }
-            other => other.to_string(),
-        }
+            Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
+                Some("actions") => notes.no_agent_for_nested_actions(),
+                Some("containers") => notes.no_agent_for_containers(),
+                Some(_) => notes.agents_too_old(label),
+                None => {
+                    let known =
+                        known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));
+                    let mut known: Vec<&str> = known.map(String::as_str).collect();
+                    if known.len() > LABELS_TOLD_MAX {
+                        known.splice(LABELS_TOLD_MAX.., ["and more"]);
+                    }
+                    notes.no_agent_with_label(label, known.join(", "))
+                }
+            },
+            Self::NoLabels { labels } => notes.no_agent_with_labels(labels.join(", ")),
+            Self::NoKind { kind: Provisioning::Spot } => notes.no_spot_agent(),
+            Self::NoKind { kind: Provisioning::OnDemand } => notes.no_on_demand_agent(),
+            Self::NoResources { wanted, largest } => {
+                notes.no_agent_large_enough(Amount(*wanted), Amount(*largest))
+            }
+            _ => return None,
+        })
     }
 
     /// Whether it may take longer than a queue does, so that whoever watches wants to know.
@@ -160,15 +191,13 @@ impl Wait {
 /// How the labels begin that tell what an agent can do. No person writes them.
 const ABILITY: &str = "steading.";
 
-const ALL_ARE_SPOT: &str = "and every agent with its labels is a spot machine";
-
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Held => {
-                f.write_str("the farm was restored, and waits for `stead cluster resume`")
-            }
-            Self::Seal => f.write_str("its run is still being submitted"),
+            Self::Held => f.write_str(
+                "the farm is paused after a restore, until an admin runs `stead cluster resume`",
+            ),
+            Self::Seal => f.write_str("the run is still being submitted"),
             Self::Group { who, group, holder, of, ahead } => {
                 let whose = if matches!(who, Member::Run { .. }) { "the run's " } else { "" };
                 write!(f, "{whose}concurrency group `{group}` is held by {holder}")?;
@@ -178,102 +207,72 @@ impl fmt::Display for Wait {
                 match ahead {
                     0 => Ok(()),
                     _ if f.alternate() => Ok(()),
-                    ahead => write!(f, "; {ahead} more before it"),
+                    ahead => write!(f, "; {ahead} more ahead in the queue"),
                 }
             }
             Self::Request { number, environment, lacks } => {
-                write!(f, "request-{number} for `{environment}`: {}", lacks.join("; "))
+                write!(f, "request-{number} to deploy to `{environment}`: {}", lacks.join("; "))
             }
             Self::Target { environment, holder, run } => {
-                write!(f, "request-{holder} of {run} deploys to `{environment}` first")
+                write!(f, "request-{holder} of {run} is deploying to `{environment}` first")
             }
             Self::MaxParallel { max } => {
-                write!(f, "as many legs of its matrix run as `max-parallel` allows: {max}")
+                write!(f, "the matrix has reached its `max-parallel` limit of {max}")
             }
-            Self::Slots { max } => write!(f, "its project holds as many slots as it may: {max}"),
-            Self::NoAgent => f.write_str("no agent is known"),
-            Self::NoLabel { label, known }
-                if label.starts_with(FOREIGN_PREFIX) && known.is_empty() =>
-            {
-                f.write_str("its run is a stranger's, and no agent was started with `--foreign`")
+            Self::Slots { max } => write!(f, "the project has reached its slot limit of {max}"),
+            Self::NoAgent
+            | Self::NoLabel { .. }
+            | Self::NoLabels { .. }
+            | Self::NoKind { .. }
+            | Self::NoResources { .. } => {
+                let why = self.why_hopeless(Notes::Current).unwrap_or_default();
+                let is_short = f.alternate() && matches!(self, Self::NoLabel { .. });
+                f.write_str(why.rsplit_once("; ").filter(|_| is_short).map_or(&why, |it| it.0))
             }
-            Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
-                Some("actions") => f.write_str(
-                    "it uses actions (a `./path` may use others), and no agent was started with \
-                     `--actions`, such as `--actions '*=https://github.com'`",
-                ),
-                Some("containers") => {
-                    f.write_str("it uses containers, and no agent was started with `--containers`")
-                }
-                Some(_) => {
-                    write!(f, "every agent is too old for it, and lacks `{label}`: upgrade one")
-                }
-                None if f.alternate() => write!(f, "no agent has label `{label}`"),
-                None => {
-                    let known =
-                        known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));
-                    let mut known: Vec<&str> = known.map(String::as_str).collect();
-                    if known.len() > LABELS_TOLD_MAX {
-                        known.splice(LABELS_TOLD_MAX.., ["and more"]);
-                    }
-                    write!(f, "no agent has label `{label}`; known labels: {}", known.join(", "))
-                }
-            },
-            Self::NoLabels { labels } => {
-                write!(f, "no agent has all of its labels: {}", labels.join(", "))
-            }
-            Self::NoKind { kind: Provisioning::Spot } => {
-                f.write_str("`spot: only`, and no agent with its labels is a spot machine")
-            }
-            Self::NoKind { kind: Provisioning::OnDemand } => {
-                write!(f, "`spot: never`, as for all that deploy, {ALL_ARE_SPOT}")
-            }
-            Self::NoResources { wanted, largest } => write!(
-                f,
-                "no agent with its labels has {}; the largest has {}",
-                Amount(*wanted),
-                Amount(*largest)
-            ),
             Self::NotConnected { agents } => {
-                write!(f, "the agents that could run it are not connected: {}", agents.join(", "))
+                write!(f, "all matching agents are offline: {}", agents.join(", "))
             }
             Self::Left { agents } => {
-                write!(f, "the agents that could run it have left: {}", agents.join(", "))
+                write!(f, "all matching agents have left the farm: {}", agents.join(", "))
             }
             Self::NotTaking { agents, rest } => write!(
                 f,
-                "the agents that could run it take no work (cordoned, draining or leaving): {}{}",
+                "all matching agents are cordoned, draining or shutting down: {}{}",
                 agents.join(", "),
-                if *rest { "; `stead agent uncordon NAME` ends that" } else { "" }
+                if *rest { "; `stead agent uncordon NAME` lets an agent accept jobs again" } else { "" }
             ),
             Self::Declined { agents } => {
                 let said = agents.iter().map(|(agent, why)| format!("{agent} ({why})"));
                 let said = said.collect::<Vec<_>>().join(", ");
-                write!(f, "the agents that have room declined what they were offered: {said}")
+                write!(f, "the agents with free slots declined the jobs offered to them: {said}")
             }
-            Self::Elsewhere { agents } => {
-                write!(
-                    f,
-                    "it has lost attempts at {}: another agent is to have the next",
-                    agents.join(", ")
-                )
-            }
+            Self::Elsewhere { agents } => write!(
+                f,
+                "earlier attempts were lost on {}, so the job needs a different agent",
+                agents.join(", ")
+            ),
             Self::Full { agents, ahead, next } => {
                 match agents {
-                    1 => f.write_str("the one agent that could run it is full")?,
-                    _ => write!(f, "all {agents} agents that could run it are full")?,
+                    1 => f.write_str("the only matching agent is busy")?,
+                    _ => write!(f, "all {agents} matching agents are busy")?,
                 }
                 match (ahead, next) {
-                    (0, _) | (_, None) => f.write_str("; it is the next in line"),
-                    (1, Some(next)) => write!(f, "; {next} is ahead"),
-                    (ahead, Some(next)) => write!(f, "; {ahead} jobs are ahead, first {next}"),
+                    (0, _) | (_, None) => f.write_str("; this job is next in the queue"),
+                    (1, Some(next)) => write!(f, "; {next} is ahead in the queue"),
+                    (ahead, Some(next)) => {
+                        write!(f, "; {ahead} jobs are ahead in the queue, starting with {next}")
+                    }
                 }
             }
             Self::Turn { ahead: 0 } => f.write_str(
-                "an agent has room; it is about to be placed, or that is kept for a larger job",
+                "an agent has a free slot; the job starts now unless the slot is reserved for a larger job",
             ),
-            Self::Turn { ahead: 1 } => f.write_str("an agent has room; 1 job is ahead"),
-            Self::Turn { ahead } => write!(f, "an agent has room; {ahead} jobs are ahead"),
+            Self::Turn { ahead: 1 } => {
+                f.write_str("an agent has a free slot; 1 job is ahead in the queue")
+            }
+            Self::Turn { ahead } => {
+                write!(f, "an agent has a free slot; {ahead} jobs are ahead in the queue")
+            }
         }
     }
 }

@@ -62,7 +62,7 @@ impl State {
         if rights.is_some() && self.grants.get(&key).is_none() {
             one_more_kept("grants", self.grants.len(), GRANTS_MAX)?;
             let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
-            one_more_kept("grants of a project", there, GRANTS_PER_PROJECT_MAX)?;
+            one_more_kept("grants in the project", there, GRANTS_PER_PROJECT_MAX)?;
         }
         self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
         Ok(())

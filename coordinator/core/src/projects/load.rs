@@ -67,9 +67,9 @@ impl State {
         if !self.is_at(LEVEL_THIRD) || has < max {
             return Ok(());
         }
-        let what = ["queued jobs", "queued jobs of foreign runs"][side(trust)];
-        let remedy = "try again when some have begun, cancel runs, or let an admin raise \
-                      `stead project set --queued`";
+        let what = ["queued jobs", "queued jobs of untrusted runs"][side(trust)];
+        let remedy = "try again when some have started, cancel some runs, or ask an admin to \
+                      raise the limit with `stead project set --queued`";
         Err(Rejection::ProjectFull { what, has, max, remedy })
     }
 
@@ -95,7 +95,7 @@ impl State {
             true if has >= share && !shrinks => share,
             true | false => return Ok(()),
         };
-        let remedy = "each counts for a day, or an admin raises `stead project set --requests`";
+        let remedy = "each request counts for a day, and an admin can raise the limit with `stead project set --requests`";
         Err(Rejection::ProjectFull { what: "requests", has, max, remedy })
     }
 

@@ -105,7 +105,7 @@ impl State {
         for list in repositories.iter().chain(&trusted_refs) {
             at_most("number of repositories or refs", list.len(), PROJECT_PATTERNS_MAX)?;
             let longest = list.iter().map(String::len).max().unwrap_or(0);
-            at_most("size of a repository's name or a ref", longest, NAME_BYTES_MAX)?;
+            at_most("length of the repository name or ref", longest, NAME_BYTES_MAX)?;
         }
         for repository in repositories.iter().flatten() {
             self.check_repository_is_free(key.id, repository)?;
@@ -138,7 +138,7 @@ impl State {
         let row = Project { removed: true, repositories: Vec::new(), ..self.configure(key)? };
         if let Some((name, _)) = self.environments(key.id).find(|it| it.1.policy.approvals > 0) {
             return Err(Rejection::Refused(format!(
-                "environment `{name}` has approvers, who have to agree first: `stead environment remove {name} --project {}`",
+                "the approvers of environment `{name}` must approve its removal first; request that with `stead environment remove {name} --project {}`",
                 key.name
             )));
         }
@@ -153,14 +153,14 @@ impl State {
         let its = self.open_runs().filter(|run| run.definition.request.project == key.name);
         let runs: Vec<RunId> = its.map(|run| run.id).collect();
         for run in runs {
-            self.cancel_by_itself(turn, run, "its project was removed");
+            self.cancel_by_itself(turn, run, &self.notes().project_removed());
             // Also what a cancel leaves alone, or would still plan.
             if self.is_at(LEVEL_SIXTH) {
                 self.edit_run(turn, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
             }
             let left = self.jobs_of(run).filter(|job| self.outlives_cancel(job));
             for job in Vec::from_iter(left.map(|job| job.id)) {
-                self.cancel_job(turn, job, "its project was removed");
+                self.cancel_job(turn, job, &self.notes().project_removed());
             }
         }
         self.forget_if_removed(&key.name);

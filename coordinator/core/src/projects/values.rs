@@ -96,21 +96,21 @@ impl State {
     ) -> Result<(), Rejection> {
         self.configure(project)?;
         self.check_right(&by, project.name.as_str(), Right::Manage, false)?;
-        at_most("size of a name", name.len(), NAME_BYTES_MAX)?;
+        at_most("length of the name", name.len(), NAME_BYTES_MAX)?;
         let key = (project.id, kind, name.to_ascii_uppercase());
         self.values.set(&key, None);
         let Some(definition) = value else { return Ok(()) };
         let environment = name.rsplit_once('/').map_or("", |it| it.0).to_ascii_lowercase();
         if !environment.is_empty() && self.environment(project.id, &environment).is_none() {
             return Err(Rejection::Refused(format!(
-                "there is no environment `{environment}`: `stead environment list`"
+                "environment `{environment}` not found; see `stead environment list`"
             )));
         }
         let (one_max, all_max, what) = match kind {
             ValueKind::Secret => (VALUE_BYTES_MAX + SEAL_BYTES, SECRETS_BYTES_MAX, "secrets"),
             ValueKind::Variable => (VALUE_BYTES_MAX, VARIABLES_BYTES_MAX, "variables"),
         };
-        at_most("size of a value", definition.bytes.len(), one_max)?;
+        at_most("size in bytes of the value", definition.bytes.len(), one_max)?;
         one_more_kept(
             what,
             self.values_of(project.id, &environment, kind).count(),
@@ -119,9 +119,13 @@ impl State {
         self.values.put(&key, Value { definition, by, at: turn.now });
         let size = |name: &str, value: &Value| name.len() + value.definition.bytes.len();
         let own = self.all_values(project.id, kind).map(|(name, value)| size(name, value)).sum();
-        at_most("size of all of a project's values of this kind", own, all_max)?;
+        at_most("total size in bytes of the project's values of this kind", own, all_max)?;
         let all = self.values.iter().map(|((.., name), value)| size(name, value)).sum();
-        at_most("size of all secrets and variables of the farm", all, VALUES_BYTES_MAX)
+        at_most(
+            "total size in bytes of all secrets and variables in the farm",
+            all,
+            VALUES_BYTES_MAX,
+        )
     }
 
     pub(crate) fn forget_values_of(&mut self, project: ProjectId, environment: &str) {

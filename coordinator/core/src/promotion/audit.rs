@@ -191,7 +191,7 @@ impl State {
         if ledger.segment != before || self.records.get(&last).is_none() {
             return Err(Rejection::NoNews);
         }
-        at_most("size of a segment's name", segment.len(), NAME_BYTES_MAX)?;
+        at_most("length of the audit segment name", segment.len(), NAME_BYTES_MAX)?;
         self.records.remove_all(self.records.range(..=last).map(|it| *it.0).collect());
         ledger.segment = segment;
         self.ledger.put(&0, ledger);
@@ -210,7 +210,7 @@ impl State {
         let count = self.refusals.get(&key).map_or(0, |it| it.count) + 1;
         self.refusals
             .put(&key, Refusals { count, why: head(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned() });
-        at_most("number of those who were refused in an hour", self.refusals.len(), REFUSED_MAX)
+        at_most("number of identities refused in one hour", self.refusals.len(), REFUSED_MAX)
     }
 
     /// Those of hours that are over become records.

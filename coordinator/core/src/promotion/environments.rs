@@ -65,7 +65,7 @@ impl State {
         }
         if row.as_ref().map_or(0, |it| it.revision) != revision {
             return refused(format!(
-                "environment `{name}` was changed meanwhile: look at it, and apply again"
+                "somebody else changed environment `{name}` at the same time; review its rules and apply again"
             ));
         }
         self.check_room_in_audit()?;
@@ -100,7 +100,9 @@ impl State {
                 .deploy_requests(project)
                 .any(|it| it.1.environment == name && it.1.stage == RequestStage::Begun)
             {
-                return refused(format!("a job deploys to `{name}` now: wait for its end"));
+                return refused(format!(
+                    "a job is deploying to `{name}`; wait until it has finished"
+                ));
             }
             self.forget_environment(turn, key);
             self.audit(
@@ -111,7 +113,7 @@ impl State {
             return Ok(());
         };
         if before.is_none() {
-            check_name("an environment", name, "._- /")?;
+            check_name(self.notes(), "an environment", name, "._- /")?;
             one_more_kept(
                 "environments of a project",
                 self.environments(project).count(),
@@ -119,7 +121,7 @@ impl State {
             )?;
             one_more_kept("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
         }
-        self.void_requests(turn, key, "was changed: `stead retry` asks anew");
+        self.void_requests(turn, key, &self.notes().environment_changed(name));
         let what = if before.is_some() { "environment.changed" } else { "environment.made" };
         self.audit(
             turn,
@@ -161,7 +163,7 @@ impl State {
     }
 
     pub(super) fn forget_environment(&mut self, turn: &mut Turn, key: &EnvironmentKey) {
-        self.void_requests(turn, key, "was removed");
+        self.void_requests(turn, key, &self.notes().environment_removed(&key.1));
         let targets = self.targets(key.0, &key.1).map(|it| (key.0, key.1.clone(), it.0.to_owned()));
         self.targets.remove_all(targets.collect());
         self.forget_values_of(key.0, &key.1);
@@ -173,27 +175,31 @@ impl State {
             .deploy_requests(*project)
             .filter(|it| it.1.environment == *name && it.1.stage < RequestStage::Begun);
         for job in Vec::from_iter(open.map(|it| it.1.job)) {
-            self.cancel_job(turn, job, &format!("environment `{name}` {why}"));
+            self.cancel_job(turn, job, why);
         }
     }
 
     fn check_policy(&self, name: &str, policy: &Policy) -> Result<(), Rejection> {
-        at_most("size of an environment's rules", policy.to_bytes().len(), POLICY_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the environment's rules",
+            policy.to_bytes().len(),
+            POLICY_BYTES_MAX,
+        )?;
         let is_nobody = |it: &&String| self.persons.get(it).is_none_or(|it| it.aliases.is_empty());
         let (count, of) = (policy.approvals as usize, policy.approvers.len());
         match policy.approvers.iter().find(is_nobody) {
             Some(who) => refused(format!(
-                "`{who}` is no person: an admin says `stead person add {who} --cert NAME`"
+                "approver `{who}` not found; an admin can run `stead person add {who} --cert NAME`"
             )),
-            None if count > of || (count == 0 && of > 0) => {
-                refused(format!("`approvals` asks for {count} of {of} persons"))
-            }
+            None if count > of || (count == 0 && of > 0) => refused(format!(
+                "invalid `approvals`: `count` is {count}, but must be from 1 to the number of approvers ({of})"
+            )),
             None if policy.after.contains_key(name) => {
-                refused(format!("`{name}` cannot come `after` itself"))
+                refused(format!("environment `{name}` cannot list itself in `after`"))
             }
-            None if policy.wait_ms >= REQUEST_MS => {
-                refused("`wait` is longer than the 7 days that a request lasts")
-            }
+            None if policy.wait_ms >= REQUEST_MS => refused(
+                "`wait` must be shorter than 7 days, after which a deployment request expires",
+            ),
             None => Ok(()),
         }
     }

@@ -35,14 +35,12 @@ use crate::deploys::{Environment, Ledger, Numbered, ReleaseKey};
 use crate::effect::Rejection;
 use crate::level::LEVEL_SIXTH;
 use crate::limits::{at_most, one_more};
+use crate::notes::Notes;
 use crate::proposal::Promotion;
 use crate::state::{State, Turn};
 use crate::table::{Row, Table};
 
 const DAY_MS: u64 = 86_400_000;
-
-/// Why a run that was open then deploys nothing.
-const RESTORED: &str = "the farm was restored: settle what is stuck, then `stead retry` asks anew";
 
 /// Longest name of a person, an environment or a release, bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -116,7 +114,7 @@ impl State {
         self.ledger.put(&0, Ledger { requests, releases, ..ledger });
         self.audit(turn, ("farm.restored", "", None), &[]);
         for job in Vec::from_iter(self.deploy_requests.iter().map(|it| it.1.job)) {
-            self.cancel_job(turn, job, RESTORED);
+            self.cancel_job(turn, job, &self.notes().deployment_stopped_by_restore());
         }
         for run in Vec::from_iter(self.open_runs().map(|run| run.id)) {
             self.edit_run(turn, run, |run| run.doubted = true);
@@ -151,8 +149,8 @@ impl State {
         if self.release_keys().next_back().map_or(0, |it| it.0) != after {
             return Err(Rejection::NoNews);
         }
-        one_more("keys that sign releases", self.release_keys.len(), KEYS_MAX)?;
-        at_most("size of a key", key.public.len() + key.sealed.len(), KEY_BYTES_MAX)?;
+        one_more("release signing keys", self.release_keys.len(), KEYS_MAX)?;
+        at_most("size in bytes of the key", key.public.len() + key.sealed.len(), KEY_BYTES_MAX)?;
         let mut until = turn.now;
         for (number, old) in
             Vec::from_iter(self.release_keys().rev().map(|it| (it.0, it.1.clone())))
@@ -193,14 +191,12 @@ fn refused<T>(why: impl Into<String>) -> Result<T, Rejection> {
 }
 
 /// `more`: the characters that it may have besides letters in lower case and digits.
-fn check_name(what: &str, name: &str, more: &str) -> Result<(), Rejection> {
+fn check_name(notes: Notes, what: &str, name: &str, more: &str) -> Result<(), Rejection> {
     let allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || more.contains(it);
     let begins_well = name.starts_with(|it: char| it.is_ascii_alphanumeric());
     match begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(allowed) {
         true => Ok(()),
-        false => refused(format!(
-            "the name of {what} has up to {NAME_BYTES_MAX} letters in lower case, digits and `{more}`, and none of those first"
-        )),
+        false => refused(notes.invalid_name(what, NAME_BYTES_MAX, more)),
     }
 }
 

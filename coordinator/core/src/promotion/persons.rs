@@ -66,7 +66,7 @@ impl State {
         aliases: &BTreeSet<String>,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        check_name("a person", &name, "._-")?;
+        check_name(self.notes(), "a person", &name, "._-")?;
         if by.is_client() {
             return Err(Rejection::RightLost);
         }
@@ -74,7 +74,7 @@ impl State {
             check_alias(alias)?;
             if let Some(other) = self.holder_of(alias).filter(|other| *other != name) {
                 return refused(format!(
-                    "`{alias}` is `{other}` already: take it from that person first"
+                    "`{alias}` already belongs to person `{other}`; remove it from that person first"
                 ));
             }
         }
@@ -96,7 +96,7 @@ impl State {
             .map(|it| (it.clone(), before.aliases.get(it).copied().unwrap_or(from)))
             .collect();
         at_most(
-            "number of a person's aliases, with those of the last 90 days",
+            "number of the person's aliases, including those removed in the last 90 days,",
             row.aliases.len() + row.former.len(),
             ALIASES_MAX,
         )?;
@@ -183,7 +183,7 @@ impl Person {
 }
 
 fn check_alias(alias: &str) -> Result<(), Rejection> {
-    at_most("size of an alias", alias.len(), NAME_BYTES_MAX)?;
+    at_most("length of the alias", alias.len(), NAME_BYTES_MAX)?;
     let is_good = match alias.split_once(':') {
         Some(("cert", name)) => {
             name.parse::<Principal>().is_ok_and(|it| it.is_client() || name.starts_with("admin:"))
@@ -198,7 +198,7 @@ fn check_alias(alias: &str) -> Result<(), Rejection> {
     match is_good {
         true => Ok(()),
         false => refused(format!(
-            "`{alias}` is no alias: want a client's name or `admin:NAME`, an account of a forge, or a mail address"
+            "invalid alias `{alias}`: expected a client name, `admin:NAME`, a forge login or an email address"
         )),
     }
 }

@@ -86,10 +86,7 @@ impl State {
             found.iter().map(|it| format!("{}@{}", it.1.definition.name, it.1.definition.digest)),
         );
         if !digest.is_empty() && kinds.len() > 1 {
-            return Err(format!(
-                "`{named}` names several releases: say one of {}",
-                listed(kinds.iter().take(2))
-            ));
+            return Err(self.notes().ambiguous_release(named, listed(kinds.iter().take(2))));
         }
         let best = found.into_iter().max_by_key(|(number, it)| {
             (
@@ -102,10 +99,8 @@ impl State {
             )
         });
         best.ok_or_else(|| match run.filter(|_| digest.is_empty()) {
-            Some(run) => format!(
-                "{run} has made no release `{name}`: the job `needs` one with `steading/release`"
-            ),
-            None => format!("the project has no release `{named}`: `stead release list`"),
+            Some(run) => self.notes().release_not_in_run(run, name),
+            None => self.notes().release_not_found(named),
         })
     }
 
@@ -136,23 +131,27 @@ impl State {
         let tenancy = run.definition.tenancy_for_releases().cloned();
         let Some(tenancy) = tenancy.filter(|_| !self.is_removed(&run.definition.request.project))
         else {
-            return refused("the runs of strangers, and of a forge's own CI, make no releases");
+            return refused("untrusted runs and self-hosted runner jobs cannot create releases");
         };
         let (project, name) = (tenancy.project, release.name.clone());
-        check_name("a release", &name, "._-")?;
+        check_name(self.notes(), "a release", &name, "._-")?;
         if name.strip_prefix("release-").is_some_and(|it| it.parse::<u64>().is_ok()) {
             return refused(format!(
-                "`{name}` is how the farm numbers releases: choose another name"
+                "`{name}` looks like a release id (`release-N`); choose another name"
             ));
         }
-        at_most("size of a release", release.to_bytes().len(), RELEASE_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the release record",
+            release.to_bytes().len(),
+            RELEASE_BYTES_MAX,
+        )?;
         let files = |it: &NewRelease| {
             (it.name.clone(), it.digest.clone(), it.image.clone(), it.files, it.sboms)
         };
         if let Ok((number, before)) = self.find_release(project, Some(run.id), &name) {
             if let Some(other) = self.job(before.job).filter(|it| it.id != job) {
                 return refused(format!(
-                    "job `{}` has made a release `{name}` in this run: choose another name",
+                    "job `{}` already created a release named `{name}` in this run; choose another name",
                     other.definition.name
                 ));
             }
@@ -264,7 +263,7 @@ impl State {
             }
             self.releases.remove_all(gone.into_iter().map(|number| (project, number)).collect());
         }
-        one_more("releases of a project", self.releases(project).count(), RELEASES_OF_ONE_MAX)?;
+        one_more("releases in the project", self.releases(project).count(), RELEASES_OF_ONE_MAX)?;
         one_more("releases", self.releases.len(), RELEASES_MAX)
     }
 }

@@ -104,7 +104,7 @@ impl State {
         again: Option<&Principal>,
     ) {
         if self.run_of(job).is_some_and(|run| run.doubted) {
-            self.cancel_job(turn, job, super::RESTORED);
+            self.cancel_job(turn, job, &self.notes().deployment_stopped_by_restore());
         } else if let Err(why) = self.try_to_open(turn, job, deploy, again) {
             self.refuse_job(turn, job, &why);
         }
@@ -122,16 +122,14 @@ impl State {
         let Some((project, run)) =
             run.and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it)))
         else {
-            return Err("its run began before the farm had environments: submit it anew".to_owned());
+            return Err(self.notes().run_predates_environments());
         };
         if deploy.opens && self.environment(project, &name).is_none() {
             self.put_policy(turn, &(project, name.clone()), Some(Policy::default()), ("", ""))
-                .map_err(|it| it.to_string())?;
+                .map_err(|it| self.notes().rejection(&it))?;
         }
         if self.environment(project, &name).is_none() {
-            return Err(format!(
-                "environment `{name}` is not known, nor what guards it: who manages the project says `stead environment add '{name}'`; only runs that are submitted later have its variables"
-            ));
+            return Err(self.notes().environment_not_added(&name));
         }
         self.check_one_leg(job, &deploy)?;
         let room = one_more(
@@ -144,7 +142,7 @@ impl State {
         // A retry is not what was ordered then.
         let order = deploy.order.clone().filter(|_| run.retries == 0);
         let is_return = order.as_ref().is_some_and(|it| it.is_return);
-        room.or_else(|why| if is_return { Ok(()) } else { Err(why.to_string()) })?;
+        room.or_else(|why| if is_return { Ok(()) } else { Err(self.notes().rejection(&why)) })?;
         let release = match deploy.release.as_str() {
             "" => None,
             named => Some(self.find_release(project, Some(run.id), named)?),
@@ -158,9 +156,7 @@ impl State {
                 it.history.last().is_some_and(|it| it.digest == *digest) && it.stuck().is_none()
             };
             if !self.target(project, &name, of).is_some_and(is_done) {
-                return Err(format!(
-                    "a retry is no rollback: say `stead rollback {name} --to {of}@{digest}`"
-                ));
+                return Err(self.notes().rollback_not_retried(&name, of, digest));
             }
         }
         let sources = release.iter().map(|it| &it.1.definition.source).chain([&deploy.source]);
@@ -421,7 +417,7 @@ impl State {
                 self.cancel_job(
                     turn,
                     holder.job,
-                    &format!("request-{} supersedes it", request.ballot.number),
+                    &self.notes().superseded_by_request(request.ballot.number),
                 );
             }
             None if is_ready => {

@@ -39,9 +39,7 @@ impl State {
             && run.retried.filter(|_| !had_deployed).unwrap_or(run.created) < back.since
         {
             let verb = if had_deployed { "promote" } else { "retry" };
-            return Some(format!(
-                "its release was rolled back there since its run began: `stead {verb}` asks anew"
-            ));
+            return Some(self.notes().rolled_back_since_run_started(verb));
         }
         let live = history.last();
         // Other jobs of its run may have come first.
@@ -51,10 +49,7 @@ impl State {
                 || begun.is_some_and(|run| it.asked > run.retried.or(Some(run.created)))
         };
         if let Some(live) = live.filter(|it| is_later(it.release) && (is_own || came_after(it))) {
-            return Some(format!(
-                "a newer release is live there, by request-{}: `stead promote` asks for an older one",
-                live.request
-            ));
+            return Some(self.notes().newer_release_live(live.request));
         }
         let mut waiting = self
             .rivals(project, request)
@@ -62,7 +57,7 @@ impl State {
         let newer = waiting.find(|it| {
             is_later(it.release) && (is_own || it.ballot.number > request.ballot.number)
         })?;
-        Some(format!("request-{}, of a newer release, took its place in line", newer.ballot.number))
+        Some(self.notes().superseded_by_newer_release(newer.ballot.number))
     }
 
     /// The same for a job without a release, whose run has given its concurrency group back meanwhile: on GitHub no later one could
@@ -88,10 +83,7 @@ impl State {
             self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
                 && group(run.id).is_some_and(|it| it.0 == key)
         })?;
-        Some(format!(
-            "{}, later in its concurrency group, has deployed there: `stead retry` asks anew",
-            run.id
-        ))
+        Some(self.notes().later_run_deployed(run.id))
     }
 
     /// Where all stay in line for a concurrency group, they go in its order: one that waits for people, or has come back behind, counts
@@ -150,7 +142,7 @@ impl State {
                     && is_in(Member::Run { run: run.id }, key)
             }))?;
             (!is_passed(it) && self.takes_release(now, project, it))
-                .then(|| format!("request-{number} comes first, in concurrency group `{group}`"))
+                .then(|| format!("request-{number} is ahead in concurrency group `{group}`"))
         })
     }
 
@@ -167,8 +159,7 @@ impl State {
         {
             return;
         }
-        let why =
-            format!("`{}` comes first, by `max-parallel`, and was cancelled", definition.name);
+        let why = self.notes().earlier_matrix_job_cancelled(&definition.name);
         let is_later = |it: &&Job| {
             it.definition.leg > definition.leg
                 && it.is_queued()
@@ -213,7 +204,7 @@ impl State {
                 && it.environment == *environment
                 && release.is_some_and(|it| it.name == *name && left.contains(&it.digest))
         };
-        let why = format!("its release was rolled back there, by request-{number}");
+        let why = self.notes().rolled_back_by(number);
         let open = self.deploy_requests(*project).map(|it| it.1);
         for job in Vec::from_iter(open.filter(undoes).map(|it| it.job)) {
             self.cancel_job(turn, job, &why);
@@ -250,10 +241,7 @@ impl State {
             (&it.definition.environment, &it.definition.release)
                 == (&deploy.environment, &deploy.release)
         }) {
-            true => Err(format!(
-                "another leg rolls this release out in `{}`: give each leg an environment of its own",
-                deploy.environment
-            )),
+            true => Err(self.notes().second_rollout_in_matrix(&deploy.environment)),
             false => Ok(()),
         }
     }
@@ -300,7 +288,7 @@ impl State {
         for job in Vec::from_iter(
             self.deploy_requests(project).map(|it| it.1).filter(is_passed).map(|it| it.job),
         ) {
-            self.cancel_job(turn, job, &format!("{run} took its place in its concurrency group"));
+            self.cancel_job(turn, job, &self.notes().superseded_in_group(run));
         }
     }
 }

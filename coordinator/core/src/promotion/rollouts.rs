@@ -64,7 +64,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.id;
         at_most(
-            "size of what is said of a rollout",
+            "size in bytes of the rollout status",
             standing.to_bytes().len(),
             STANDING_BYTES_MAX,
         )?;
@@ -73,14 +73,14 @@ impl State {
             .and_then(|(project, it)| Some((self.target_key(project, it)?, it.clone())));
         let Some((key, request)) = found else {
             return refused(
-                "a rollout's job needs an `environment`, and `x-steading: {release: NAME}`",
+                "a job with a rollout must have an `environment` and `x-steading: {release: NAME}`",
             );
         };
         let (said, known) = ((lease.epoch, count), self.rollout_of(job).cloned());
         let rollout = match known {
             Some(it) if count == 0 && it.said.0 == lease.epoch && it.standing.phase.is_over() => {
                 return refused(
-                    "the job has had its rollout: another one needs a job and an environment of its own",
+                    "a job can have only one rollout; give the second rollout its own job and environment",
                 );
             }
             Some(it) if count == 0 || said <= it.said || it.standing.phase.is_over() => {
@@ -99,7 +99,7 @@ impl State {
                 let is_shown = self.deploy(job).is_some_and(|it| it.definition.one_way);
                 if one_way && !is_shown {
                     return refused(
-                        "approvers have to see `returns: false`: write it as it is, in a step of the job itself",
+                        "`returns: false` must be visible to approvers; write it literally, in a step of the job rather than in an action",
                     );
                 }
                 self.edit_job(turn, job, |job| job.priority = URGENT);
@@ -141,8 +141,7 @@ impl State {
             Some(mut it) if !it.standing.phase.is_over() => {
                 let is_untouched = it.standing.phase == Phase::Observing && !request.is_return();
                 it.standing.phase = if is_untouched { Phase::Stopped } else { Phase::Stuck };
-                (it.standing.why, it.at) =
-                    (format!("its job ended in the middle: {why}"), turn.now);
+                (it.standing.why, it.at) = (self.notes().rollout_interrupted(why), turn.now);
                 self.put_rollout(turn, (&key, request), it);
             }
             Some(_) => (),
@@ -211,7 +210,7 @@ impl State {
         let mut it = self.first_of_rollout(turn, key, request, lease);
         if target.stuck().is_none() && !it.is_rollback && it.new.digest != it.standing.old {
             it.standing.phase = Phase::Stopped;
-            it.standing.why = format!("its job may have deployed a part of it: {why}");
+            it.standing.why = self.notes().possibly_partial_deployment(why);
             target.rollout = Some(it);
             self.put_target(key, target);
         }
@@ -241,7 +240,7 @@ impl State {
             found.filter(|it| it.2.standing.phase == Phase::Stuck)
         else {
             return refused(format!(
-                "project `{}` has no stuck rollout of request-{number}",
+                "request-{number} of project `{}` has no stuck rollout",
                 project.name
             ));
         };

@@ -10,6 +10,7 @@ use crate::deploys::{
     Target,
 };
 use crate::level::LEVEL_ELEVENTH;
+use crate::notes::Notes;
 use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Tenancy;
@@ -63,13 +64,11 @@ impl State {
         request: &DeployRequest,
     ) -> Result<(), Unmet> {
         let (name, number) = (&request.environment, request.ballot.number);
-        let case = self.case(project, request).ok_or_else(|| {
-            Unmet::Never(format!("environment `{name}`, or the release, is gone"))
-        })?;
+        let case = self
+            .case(project, request)
+            .ok_or_else(|| Unmet::Never(self.notes().environment_or_release_removed(name)))?;
         if now.since_ms(request.ballot.opened) >= REQUEST_MS {
-            return Err(Unmet::Never(format!(
-                "request-{number} for `{name}` has waited for 7 days: `stead retry` asks anew"
-            )));
+            return Err(Unmet::Never(self.notes().request_expired(number, name)));
         }
         self.check_sources(&case).map_err(Unmet::Never)?;
         if let Some((order, release)) =
@@ -124,23 +123,16 @@ impl State {
             (&release.definition.digest, self.target(project, name, &release.definition.name));
         let history = target.map_or(&[][..], |it| &it.history);
         let Some(at) = history.iter().rposition(|it| it.digest == *digest && !it.returned) else {
-            return Err(format!(
-                "`{digest}` was not live in `{name}`, or was returned there: `stead promote` asks for it"
-            ));
+            return Err(self.notes().no_rollback_target(digest, name));
         };
         let has_approvers =
             self.environment(project, name).is_some_and(|it| it.policy.approvals > 0);
         if has_approvers && release.tenancy.trust != Trust::Trusted && !history[at].by_its_own {
-            return Err(format!(
-                "a rollback runs the workflow of `{digest}`'s own commit, which nobody approved: `stead promote` asks for it"
-            ));
+            return Err(self.notes().rollback_workflow_not_approved(digest));
         }
         let stuck = target.and_then(Target::stuck);
         match history[at + 1..].iter().chain(stuck.map(|it| &it.new)).find(|it| it.one_way) {
-            Some(it) => Err(format!(
-                "`{}` came with `returns: false`: what was before cannot run",
-                it.digest
-            )),
+            Some(it) => Err(self.notes().irreversible_release(&it.digest)),
             None => Ok(()),
         }
     }
@@ -154,7 +146,7 @@ impl State {
     ) -> Result<(), String> {
         let row = self
             .environment(project, name)
-            .ok_or_else(|| format!("there is no environment `{name}`"))?;
+            .ok_or_else(|| self.notes().environment_not_found(name))?;
         if row.policy.approvals > 0 {
             let manages = self.check_right(by, of, Right::Manage, false).is_ok();
             return self
@@ -168,7 +160,7 @@ impl State {
             Right::Manage
         };
         self.check_right(by, of, right, false)
-            .map_err(|_| format!("in `{name}` that takes the right `{right}`"))
+            .map_err(|_| self.notes().permission_required(name, right))
     }
 
     /// Whether a job may fetch this release: one that deploys gets none that its environment would not take.
@@ -184,7 +176,7 @@ impl State {
         }
         let source = ("that release's run", &release.tenancy, &release.definition.source);
         self.environment(project, environment)
-            .map_or(Ok(()), |it| it.policy.takes(environment, source))
+            .map_or(Ok(()), |it| it.policy.takes(self.notes(), environment, source))
     }
 
     /// Whether the word counts yet on which the release was made. The way back does not ask.
@@ -195,10 +187,7 @@ impl State {
     pub fn check_voucher(&self, project: &ProjectName, release: &Release) -> Result<(), String> {
         let Release { by, definition, .. } = release;
         match release.tenancy.vouched && !self.still_vouches(by, project.as_str()) {
-            true => Err(format!(
-                "`{by}` vouched for `{}`, and may no longer: build it anew",
-                definition.digest
-            )),
+            true => Err(self.notes().vouch_revoked(by, &definition.digest)),
             false => Ok(()),
         }
     }
@@ -253,14 +242,12 @@ impl State {
     ) -> Result<(), String> {
         let (name, policy) = (&request.environment, &row.policy);
         if release.is_none() && !(policy.after.is_empty() && policy.jobs.is_empty()) {
-            return Err(format!(
-                "`{name}` takes releases alone: give the job `x-steading: {{release: NAME}}`"
-            ));
+            return Err(self.notes().release_required(name));
         }
         let of_run = run.definition.tenancy.as_ref().map(|it| ("this run", it, &deploy.source));
         let of_release =
             release.map(|it| ("the release's run", &it.tenancy, &it.definition.source));
-        of_run.into_iter().chain(of_release).try_for_each(|it| policy.takes(name, it))
+        of_run.into_iter().chain(of_release).try_for_each(|it| policy.takes(self.notes(), name, it))
     }
 
     fn lacks_of_release(
@@ -275,7 +262,7 @@ impl State {
             .and_then(|it| it.rollout.as_ref());
         if let Some(stuck) = rollout.filter(|it| it.standing.phase == Phase::Stuck) {
             lacks.push(format!(
-                "the rollout of request-{} is stuck: `stead environment show {} --project {}`",
+                "the rollout of request-{} is stuck (see `stead environment show {} --project {}`)",
                 stuck.new.request, request.environment, run.definition.request.project
             ));
         }
@@ -294,26 +281,28 @@ impl State {
                 .max()
             {
                 Some(was) if was >= *ms => (),
-                Some(_) => lacks
-                    .push(format!("it has not been live in `{other}` for {}", duration_text(*ms))),
+                Some(_) => lacks.push(format!(
+                    "the release has not yet been live in `{other}` for {}",
+                    duration_text(*ms)
+                )),
                 None if stays.is_empty() => {
-                    lacks.push(format!("it has not been live in `{other}`"))
+                    lacks.push(format!("the release has not been live in `{other}`"))
                 }
-                None => lacks.push(format!("it was returned in `{other}`")),
+                None => lacks.push(format!("the release was rolled back in `{other}`")),
             }
         }
         let missing = listed(row.policy.jobs.iter().filter(|key| !self.has_passed(release, key)));
         if request.emergency.is_none() && !missing.is_empty() {
             lacks.push(match release.replaced {
                 true => format!(
-                    "{} has made another since, or planned its job anew: its jobs do not speak for it",
+                    "{} has since replaced the release or retried the job that built it, so its job results do not count for this release",
                     release.run
                 ),
                 false if row.policy.jobs.iter().any(|key| self.has_failed(release, key)) => format!(
-                    "{missing} has not succeeded in {0}, and will not unless that is retried: `stead retry {0}`, after `stead cancel {0}` if it goes on",
+                    "{missing} did not succeed in {0}; run `stead retry {0}` (after `stead cancel {0}`, if the run is still in progress)",
                     release.run
                 ),
-                false => format!("{missing} has not succeeded in {}", release.run),
+                false => format!("{missing} has not succeeded yet in {}", release.run),
             });
         }
         lacks
@@ -335,7 +324,10 @@ impl State {
             .filter_map(|it| self.job(it.1.job))
             .filter(is_before)
             .nth(job.definition.max_parallel as usize - 1)?;
-        Some(format!("`{}` comes first, by `max-parallel`", before.definition.name))
+        Some(format!(
+            "matrix job `{}` deploys first because of `max-parallel`",
+            before.definition.name
+        ))
     }
 
     fn lacks_of_people(
@@ -350,21 +342,25 @@ impl State {
         let (needed, unknown) = self.votes_needed(*project, request);
         if has < needed as usize {
             let more = match unknown {
-                Some("") => " (one more, for its commit's author is not known)".to_owned(),
-                Some(author) => format!(" (one more, for `{author}` is no person's)"),
+                Some("") => {
+                    " (one more than usual, because the commit's author is unknown)".to_owned()
+                }
+                Some(author) => format!(
+                    " (one more than usual, because the commit's author, `{author}`, is not registered with `stead person add`)"
+                ),
                 None => String::new(),
             };
-            lacks.push(format!("it has {has} of {needed} approvals{more}"));
+            lacks.push(format!("{has} of {needed} required approvals{more}"));
         }
         let until = request.ballot.opened.plus_ms(policy.wait_ms);
-        lacks.extend((now < until).then(|| format!("it waits until {} UTC", until.date())));
+        lacks.extend((now < until).then(|| format!("the wait timer ends at {} UTC", until.date())));
         lacks.extend(
             (!policy.closed.is_empty() && now >= row.open_until)
-                .then(|| format!("it is closed: {}", listed(&policy.closed))),
+                .then(|| format!("a deployment freeze is in effect: {}", listed(&policy.closed))),
         );
         lacks.extend(row.emergencies.keys().next().map(|it| {
             let name = &run.definition.request.project;
-            format!("an emergency is not signed off: `stead approve request-{it} --sign-off --project {name}`")
+            format!("an earlier emergency deployment needs sign-off (`stead approve request-{it} --sign-off --project {name}`)")
         }));
         lacks
     }
@@ -374,20 +370,19 @@ impl Policy {
     /// `name`: of its environment.
     fn takes(
         &self,
+        notes: Notes,
         name: &str,
         (whose, tenancy, Source { git_ref, .. }): (&str, &Tenancy, &Source),
     ) -> Result<(), String> {
         match tenancy.trust {
-            Trust::Foreign => Err(format!("a stranger's run deploys nowhere, and not to `{name}`")),
+            Trust::Foreign => Err(notes.untrusted_run(name)),
             _ if !self.refs.is_empty() && !self.refs.iter().any(|it| matches(it, git_ref)) => {
-                Err(format!("{whose} is of `{git_ref}`, and `{name}` takes {}", listed(&self.refs)))
+                Err(notes.ref_not_allowed(whose, git_ref, name, listed(&self.refs)))
             }
-            Trust::Own if !self.refs.is_empty() => Err(format!(
-                "`{name}` takes trusted runs alone, and {whose} is none: a forge, or a grant with `--vouch`, has to tell its ref"
-            )),
-            Trust::Own if self.wants_a_known_commit() && !tenancy.vouched => Err(format!(
-                "`{name}` has rules, and nobody vouches for the commit of {whose}: a forge does, or a grant with `--vouch`"
-            )),
+            Trust::Own if !self.refs.is_empty() => Err(notes.trusted_run_required(name, whose)),
+            Trust::Own if self.wants_a_known_commit() && !tenancy.vouched => {
+                Err(notes.verified_run_required(name, whose))
+            }
             Trust::Own | Trust::Trusted => Ok(()),
         }
     }

@@ -41,10 +41,7 @@ impl State {
             .find_map(|(name, it)| Some((name, *it.aliases.get(&alias)?)))
             .filter(|_| !is_tool)
         else {
-            return Err(format!(
-                "`{by}` is none of the approvers, who are {}",
-                listed(&row.policy.approvers)
-            ));
+            return Err(self.notes().not_an_approver(by, listed(&row.policy.approvers)));
         };
         let from = from.max(row.counts_from.get(person).copied().unwrap_or_default());
         let member = by
@@ -52,9 +49,9 @@ impl State {
             .strip_prefix("admin:")
             .map_or_else(|| subject(Role::Client, by.as_str()), |it| subject(Role::Admin, it));
         if self.is_denied(&member) || self.check_right(by, project, Right::Read, false).is_err() {
-            Err(format!("`{by}` may no longer read the project"))
+            Err(self.notes().approver_lost_access(by))
         } else if now < from {
-            Err(format!("`{by}` is new as an approver, and counts from {} UTC", from.date()))
+            Err(self.notes().approver_too_new(by, from.date()))
         } else {
             Ok(person)
         }
@@ -77,7 +74,7 @@ impl State {
             self.persons.get(&person.to_owned()).is_some_and(|it| it.is_among(&ballot.parties));
         match is_party || ballot.persons.contains(person) {
             true => Err(format!(
-                "`{person}` asked for this, or pushed or wrote its commit: others have to approve it"
+                "`{person}` requested this change, or pushed or wrote its commit, so another approver must approve it"
             )),
             false => Ok(person),
         }
@@ -132,12 +129,12 @@ impl State {
                 self.sign_off(turn, (project, name, row), number, by)
             }
             (Some((name, row)), _) => self.vote_on_change(turn, (project, name, row), &word, by),
-            (None, _) if word == Word::SignOff => {
-                refused(format!("request-{number} is no emergency that waits to be signed off"))
-            }
+            (None, _) if word == Word::SignOff => refused(format!(
+                "request-{number} is not an emergency deployment awaiting sign-off"
+            )),
             (None, Some(request)) => self.vote_on_deploy(turn, (project, request), shown, word, by),
             (None, None) => refused(format!(
-                "request-{number} has ended, or is not of project `{}`",
+                "request-{number} has finished or does not belong to project `{}`",
                 project.name
             )),
         }
@@ -157,7 +154,7 @@ impl State {
         let subject = self.subject_of(project.id, &request).to_owned();
         if subject != shown {
             return refused(format!(
-                "request-{number} is for `{subject}`, and not for what you were shown"
+                "request-{number} deploys `{subject}`, which differs from the release or commit that you reviewed"
             ));
         }
         if request.stage == RequestStage::Begun {
@@ -170,14 +167,16 @@ impl State {
             return if is_known {
                 Ok(())
             } else {
-                refused(format!("request-{number} has begun: `stead cancel` ends its run"))
+                refused(format!(
+                    "request-{number} is already deploying; use `stead cancel` to stop its run"
+                ))
             };
         }
         let what = match &word {
             Word::Emergency { reason } => {
                 self.check_right(by, project.name.as_str(), Right::Manage, false)?;
                 if reason.trim().is_empty() {
-                    return refused("an emergency needs its reason");
+                    return refused("an emergency deployment requires a reason");
                 }
                 let emergency = Emergency {
                     by: by.clone(),
@@ -188,7 +187,7 @@ impl State {
                 }
                 if row.policy.approvals > 0 {
                     one_more(
-                        "emergencies that nobody has signed off",
+                        "emergency deployments awaiting sign-off",
                         row.emergencies.len(),
                         EMERGENCIES_MAX,
                     )?;
@@ -213,7 +212,7 @@ impl State {
             Word::Reject { reason } => self.refuse_job(
                 turn,
                 request.job,
-                &format!("`{by}` rejected request-{number}: {reason}"),
+                &self.notes().request_rejected(by, number, reason),
             ),
             _ => self.put_request(turn, project.id, request),
         }
@@ -269,7 +268,7 @@ impl State {
                 self.check_room_in_audit()?;
                 if place.1.policy.approvals == 0 {
                     return refused(
-                        "its environment has no approvers: it waits for something else",
+                        "the environment has no approvers; the request is waiting for another rule",
                     );
                 }
                 let person = self.voter(now, place, ballot, by).or_else(refused)?;
@@ -285,7 +284,7 @@ impl State {
                 self.approver(now, place, by).or_else(refused).map(|_| Some("request.rejected"))
             }
             Word::Emergency { .. } | Word::SignOff => {
-                refused("the rules of an environment know no emergency")
+                refused("a change to an environment's rules cannot be approved as an emergency")
             }
         }
     }

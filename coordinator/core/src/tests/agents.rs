@@ -10,9 +10,9 @@ fn a_new_incarnation_ends_the_leases_of_the_older_one() {
          1s  agent A1               -> revoke L1 agent-1, revoke L2 agent-1, agent-1 incarnation-2, dispatch
          1s  show job-1             -> queued
          1s  show job-3             -> L3
-         2s  complete L1 success    -> ! lease is not held under this epoch
-         3s  retire-agent agent-1 incarnation=1 -> ! incarnation is not the agent's current one
-         3s  retire-agent agent-9   -> ! agent is not known",
+         2s  complete L1 success    -> ! the agent no longer holds the job's lease
+         3s  retire-agent agent-1 incarnation=1 -> ! the agent has restarted since it sent this request
+         3s  retire-agent agent-9   -> ! agent not found",
     );
 }
 
@@ -22,7 +22,7 @@ fn a_retired_agent_takes_no_more_work_until_it_registers_again() {
         "0s  agent A1 slots=2
          0s  admit R1 a b
          0s  assign job-1 agent-1
-         1s  retire-agent agent-1     -> ! agent holds a lease
+         1s  retire-agent agent-1     -> ! the agent is still running a job
          2s  complete L1 success      -> dispatch
          2s  retire-agent agent-1     -> nothing
          2s  show place agent-1       ->
@@ -38,12 +38,12 @@ fn a_full_table_forgets_who_retired_first() {
          0s  agent A2
          0s  agent A3
          0s  agent A4
-         1s  agent A5               -> ! no room for more agents, of which there are 4: remove some, or wait until some are over
+         1s  agent A5               -> ! too many agents (the limit is 4); remove some or wait until some finish
          2s  retire-agent agent-3
          3s  retire-agent agent-1
          4s  agent A5               -> agent-5 incarnation-1
          5s  agent A1               -> agent-1 incarnation-2
-         6s  agent A3               -> ! no room for more agents, of which there are 4: remove some, or wait until some are over",
+         6s  agent A3               -> ! too many agents (the limit is 4); remove some or wait until some finish",
     );
 }
 
@@ -56,7 +56,7 @@ fn a_registration_that_comes_late_ends_nothing() {
          2s   agent A1 slots=1 start=7   -> agent-1 incarnation-1
          3s   agent A1 slots=1 start=8   -> revoke L1 agent-1, agent-1 incarnation-2, dispatch
          4s   assign job-1 agent-1 incarnation=2
-         5s   agent A1 slots=1 start=7   -> ! incarnation is not the agent's current one
+         5s   agent A1 slots=1 start=7   -> ! the agent has restarted since it sent this request
          5s   agent A1 slots=1 start=8   -> agent-1 incarnation-2
          6s   complete L2 success",
     );

@@ -32,30 +32,30 @@ fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() 
     guarded().tell(&format!(
         "1s {DEPLOY}
          1s show queue                ->
-         1s show wait job-1 agent-1   -> request-1 for `production`: it has 0 of 2 approvals
+         1s show wait job-1 agent-1   -> request-1 to deploy to `production`: 0 of 2 required approvals
          1s assign job-1 agent-1
          1s show job-1                -> queued
          2s approve 1 by=ada          -> nothing
          2s approve 1 by=ada          -> nothing
-         2s approve 1 by=dev          -> ! `dev` is none of the approvers, who are `ada`, `bo`, `cy`
-         2s approve 1 by=local        -> ! `local` is none of the approvers, who are `ada`, `bo`, `cy`
-         2s approve 1 by=bo shown=x   -> ! request-1 is for `c0ffee`, and not for what you were shown
+         2s approve 1 by=dev          -> ! `dev` is not an approver; the approvers are `ada`, `bo`, `cy`
+         2s approve 1 by=local        -> ! `local` is not an approver; the approvers are `ada`, `bo`, `cy`
+         2s approve 1 by=bo shown=x   -> ! request-1 deploys `c0ffee`, which differs from the release or commit that you reviewed
          3s approve 1 by=bo           -> dispatch
          4s withdraw 1 by=ada
          4s show queue                ->
          5s approve 1 by=cy           -> dispatch
          6s assign job-1 agent-1      -> offer L1 agent-1 job-1#1
-         7s withdraw 1 by=cy          -> ! request-1 has begun: `stead cancel` ends its run
+         7s withdraw 1 by=cy          -> ! request-1 is already deploying; use `stead cancel` to stop its run
          8s complete L1 failure user
          9s retry run-1 R2 job-1 by=ci
-         9s show wait job-1 agent-1   -> request-2 for `production`: it has 0 of 2 approvals
+         9s show wait job-1 agent-1   -> request-2 to deploy to `production`: 0 of 2 required approvals
          9s show trail 8              -> request.asks request.approved request.approved request.withdrawn request.approved request.begun request.ended request.asks"
     ));
 }
 
 #[test]
 fn a_submitter_is_no_approver_under_another_name() {
-    let own = "! `ada` asked for this, or pushed or wrote its commit: others have to approve it";
+    let own = "! `ada` requested this change, or pushed or wrote its commit, so another approver must approve it";
     guarded().tell(&format!(
         "0s person ada cert:ada+cert:ci+mail:ada
          1s {DEPLOY}
@@ -74,10 +74,10 @@ fn one_person_has_one_vote_under_all_names_and_nobody_becomes_two_overnight() {
          25h {DEPLOY}
          25h approve 1 by=ada
          25h approve 1 by=laptop         -> nothing
-         25h person bo cert:laptop       -> ! `cert:laptop` is `ada` already: take it from that person first
+         25h person bo cert:laptop       -> ! `cert:laptop` already belongs to person `ada`; remove it from that person first
          25h person bo cert:bo+cert:spare
-         25h approve 1 by=spare          -> ! `spare` is new as an approver, and counts from 1970-01-03 01:16:40 UTC
-         25h person bo by=boss           -> ! the right to do this was taken away meanwhile
+         25h approve 1 by=spare          -> ! `spare` is a new approver and can approve from 1970-01-03 01:16:40 UTC
+         25h person bo by=boss           -> ! you no longer have permission to do this
          49h approve 1 by=spare          -> dispatch"
     ));
 }
@@ -88,7 +88,7 @@ fn an_author_who_is_nobody_costs_one_vote_more() {
         "1s admit R1 ship(to=production,author=mail:who) trust=trusted by=ci
          2s approve 1 by=ada
          2s approve 1 by=bo          -> nothing
-         2s show wait job-1 agent-1  -> request-1 for `production`: it has 2 of 3 approvals (one more, for `mail:who` is no person's)
+         2s show wait job-1 agent-1  -> request-1 to deploy to `production`: 2 of 3 required approvals (one more than usual, because the commit's author, `mail:who`, is not registered with `stead person add`)
          2s approve 1 by=cy          -> dispatch",
     );
 }
@@ -101,9 +101,9 @@ fn rules_are_not_lowered_for_a_minute() {
          1s show queue                            ->
          2s environment production remove by=boss
          2s show queue                            ->
-         3s emergency 3 by=boss                   -> ! the rules of an environment know no emergency
-         3s approve 1 by=ada                      -> ! request-1 has ended, or is not of project `p`
-         3s environment production by=ada         -> ! the right to do this was taken away meanwhile
+         3s emergency 3 by=boss                   -> ! a change to an environment's rules cannot be approved as an emergency
+         3s approve 1 by=ada                      -> ! request-1 has finished or does not belong to project `p`
+         3s environment production by=ada         -> ! you no longer have permission to do this
          4s show trail 3                          -> change.asks request.asks change.asks"
     ));
 }
@@ -123,7 +123,7 @@ fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
         }
         stage.tell(
             "2s show job-1            -> cancelled cancelled
-             2s assign job-1 agent-1  -> not job-1: job is not waiting for an agent",
+             2s assign job-1 agent-1  -> not job-1: the job is not queued",
         );
     }
 }
@@ -145,7 +145,7 @@ fn a_vote_counts_no_more_when_the_right_is_gone_even_in_the_queue() {
     guarded().tell(&format!(
         "1s {DEPLOY}
          2s grant * p none
-         3s approve 1 by=ada  -> ! `ada` may no longer read the project"
+         3s approve 1 by=ada  -> ! `ada` no longer has read access to the project"
     ));
 }
 
@@ -157,7 +157,7 @@ fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
          4m   review open=10m          -> nothing
          5m   review                   -> dispatch
          10m  assign job-1 agent-1
-         10m  show wait job-1 agent-1  -> request-1 for `production`: it is closed: `nights`
+         10m  show wait job-1 agent-1  -> request-1 to deploy to `production`: a deployment freeze is in effect: `nights`
          168h review
          168h show job-1               -> failure config"
     ));
@@ -170,7 +170,7 @@ fn a_window_closes_while_the_logs_time_stands_still() {
          1s {DEPLOY}
          1s review open=1h           -> dispatch
          1s review open=no
-         1s show wait job-1 agent-1  -> request-1 for `production`: it is closed: `nights`
+         1s show wait job-1 agent-1  -> request-1 to deploy to `production`: a deployment freeze is in effect: `nights`
          1s review open=1h           -> dispatch"
     ));
 }
@@ -179,14 +179,14 @@ fn a_window_closes_while_the_logs_time_stands_still() {
 fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off() {
     guarded().tell(&format!(
         "1s {DEPLOY}
-         2s emergency 1 by=ada        -> ! the right to do this was taken away meanwhile
+         2s emergency 1 by=ada        -> ! you no longer have permission to do this
          2s emergency 1 by=boss       -> dispatch
          3s assign job-1 agent-1
          4s admit R2 ship(to=production) trust=trusted by=ci
          5s approve 2 by=ada
          5s approve 2 by=bo           -> nothing
-         5s show wait job-2 agent-1   -> request-2 for `production`: an emergency is not signed off: `stead approve request-1 --sign-off --project p`
-         6s sign-off 1 by=boss        -> ! `boss` is none of the approvers, who are `ada`, `bo`, `cy`
+         5s show wait job-2 agent-1   -> request-2 to deploy to `production`: an earlier emergency deployment needs sign-off (`stead approve request-1 --sign-off --project p`)
+         6s sign-off 1 by=boss        -> ! `boss` is not an approver; the approvers are `ada`, `bo`, `cy`
          6s sign-off 1 by=cy          -> dispatch"
     ));
 }
@@ -214,17 +214,17 @@ fn what_can_never_be_met_fails_at_once_and_says_why() {
         "0s environment dev
          0s environment production refs=main
          0s environment gated jobs=test
-         0s environment x approvals=2 of=ada   -> ! `approvals` asks for 2 of 1 persons
-         0s environment x approvals=1 of=zed   -> ! `zed` is no person: an admin says `stead person add zed --cert NAME`
-         0s environment dev wait=1s on=0       -> ! environment `dev` was changed meanwhile: look at it, and apply again",
+         0s environment x approvals=2 of=ada   -> ! invalid `approvals`: `count` is 2, but must be from 1 to the number of approvers (1)
+         0s environment x approvals=1 of=zed   -> ! approver `zed` not found; an admin can run `stead person add zed --cert NAME`
+         0s environment dev wait=1s on=0       -> ! somebody else changed environment `dev` at the same time; review its rules and apply again",
     );
     let cases = [
-        ("ship(to=typo) trust=trusted", "environment `typo` is not known"),
-        ("ship(to=dev) trust=foreign", "a stranger's run deploys nowhere"),
-        ("ship(to=production) trust=own", "takes trusted runs alone"),
-        ("ship(to=production,ref=topic) trust=trusted", "this run is of `refs/heads/topic`"),
-        ("ship(to=gated) trust=trusted", "give the job `x-steading: {release: NAME}`"),
-        ("ship(to=dev,release=app) trust=own", "has made no release `app`"),
+        ("ship(to=typo) trust=trusted", "environment `typo` not found"),
+        ("ship(to=dev) trust=foreign", "an untrusted run cannot deploy"),
+        ("ship(to=production) trust=own", "accepts only trusted runs"),
+        ("ship(to=production,ref=topic) trust=trusted", "this run is for `refs/heads/topic`"),
+        ("ship(to=gated) trust=trusted", "add `x-steading: {release: NAME}` to the job"),
+        ("ship(to=dev,release=app) trust=own", "has not created a release `app`"),
     ];
     for (at, (run, why)) in (1..).zip(cases) {
         stage.tell(&format!("1s admit R{at} {run}"));
@@ -324,7 +324,7 @@ fn legs_that_go_one_by_one_do_not_pass_one_that_asks() {
     guarded().tell(
         "0s environment dev
          1s admit R1 ship/0(to=production,max=1) ship/1(to=dev,max=1) trust=trusted by=ci
-         1s show wait job-2 agent-1  -> request-2 for `dev`: `ship/0` comes first, by `max-parallel`
+         1s show wait job-2 agent-1  -> request-2 to deploy to `dev`: matrix job `ship/0` deploys first because of `max-parallel`
          2s approve 1 by=ada
          2s approve 1 by=bo
          2s show place agent-1       -> job-1 agent-1",

@@ -11,14 +11,14 @@ fn an_artifact_is_replaced_by_later_attempts_of_its_job_and_by_nobody_else_unask
          0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1
          1s  artifact L1 results root=one
          1s  artifact L1 results root=one            -> nothing
-         1s  artifact L1 results root=two            -> ! artifact `results` is there already, from job `test/0`: choose another name, or set `overwrite: true` to replace it
-         1s  artifact L2 results root=two            -> ! artifact `results` is there already, from job `test/0`: choose another name, or set `overwrite: true` to replace it
+         1s  artifact L1 results root=two            -> ! job `test/0` already uploaded an artifact named `results`; choose another name, or set `overwrite: true` to replace it
+         1s  artifact L2 results root=two            -> ! job `test/0` already uploaded an artifact named `results`; choose another name, or set `overwrite: true` to replace it
          1s  artifact L2 others                      -> nothing
          2s  complete L1 failure user                -> dispatch
          2s  assign job-1 agent-1                    -> offer L4 agent-1 job-1#2
          2s  artifact L4 results root=two            -> nothing
          3s  artifact L3 results overwrite           -> nothing
-         3s  artifact L4 results root=two            -> ! artifact `results` is there already, from job `other`: choose another name, or set `overwrite: true` to replace it",
+         3s  artifact L4 results root=two            -> ! job `other` already uploaded an artifact named `results`; choose another name, or set `overwrite: true` to replace it",
     );
 }
 

@@ -207,18 +207,17 @@ impl Week {
                 Wish::Promote(_) => true,
                 // What it goes back to was taken back, or one of its other jobs, which ask as any do, was passed.
                 Wish::Rollback(_) => [
-                    "was returned",
                     "was rolled back",
-                    "took its place in its",
+                    "in the same concurrency group",
                     "newer release",
-                    "has deployed there",
+                    "has already deployed",
                 ]
                 .into_iter()
                 .any(says),
             };
             let has_passed = state.run(run.id).unwrap().conclusion == Some(Conclusion::Success);
             self.check(
-                has_passed || may_be_lost || says("others wait"),
+                has_passed || may_be_lost || says("is full ("),
                 &format!("{} is lost: {whys:?}", run.id),
             );
         }

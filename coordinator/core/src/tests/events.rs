@@ -210,7 +210,7 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
         owed(&stage).unwrap().about,
         About::Words {
             conclusion: Some(Conclusion::Cancelled),
-            text: "run-1 is no longer kept".into()
+            text: "run-1 was deleted by retention".into()
         }
     );
 }

@@ -4,19 +4,19 @@ use crate::testkit::check;
 fn a_job_that_nobody_could_run_says_what_is_missing_and_is_given_up() {
     check(
         "0s  admit R1 a(on=gpu) b(on=linux+mac) c(cpu=5000) d(spot=only) e
-         0s  show wait job-1      -> no agent is known
+         0s  show wait job-1      -> the farm has no agents
          0s  agent A1 on=linux cpu=4000
          0s  agent A2 on=mac cpu=2000
          0s  show wait job-1      -> no agent has label `gpu`; known labels: linux, mac
-         0s  show wait job-2      -> no agent has all of its labels: linux, mac
-         0s  show wait job-3      -> no agent with its labels has 5000 millicores and 0 MiB; the largest has 4000 millicores and 1000000 MiB
-         0s  show wait job-4      -> `spot: only`, and no agent with its labels is a spot machine
-         0s  show wait job-5      -> the agents that could run it are not connected: A1, A2
+         0s  show wait job-2      -> no single agent has all of the labels linux, mac
+         0s  show wait job-3      -> no matching agent has 5000 millicores and 0 MiB; the largest has 4000 millicores and 1000000 MiB
+         0s  show wait job-4      -> the job has `spot: only`, and no matching agent is a spot machine
+         0s  show wait job-5      -> all matching agents are offline: A1, A2
          9s  agent A3 on=gpu
          9s  give-up job-1 job-2 job-3 job-5 job-9
          9s  show job-1           -> queued
          9s  show job-2           -> failure config
-         9s  show why job-2       -> it waited too long: no agent has all of its labels: linux, mac
+         9s  show why job-2       -> timed out waiting for an agent: no single agent has all of the labels linux, mac
          9s  show job-5           -> queued
          9s  show wait job-2      -> it does not wait",
     );
@@ -27,21 +27,21 @@ fn a_job_in_line_says_who_is_ahead() {
     check(
         "0s  agent A1
          0s  admit R1 a b c
-         0s  show wait job-1 agent-1   -> an agent has room; it is about to be placed, or that is kept for a larger job
-         0s  show wait job-1 agent-1 declined agent-1 -> the agents that have room declined what they were offered: A1 (no disk)
+         0s  show wait job-1 agent-1   -> an agent has a free slot; the job starts now unless the slot is reserved for a larger job
+         0s  show wait job-1 agent-1 declined agent-1 -> the agents with free slots declined the jobs offered to them: A1 (no disk)
          0s  assign job-1 agent-1
          0s  show wait job-1 agent-1   -> it does not wait
-         0s  show wait job-2 agent-1   -> the one agent that could run it is full; it is the next in line
-         0s  show wait job-3 agent-1   -> the one agent that could run it is full; job-2 is ahead
+         0s  show wait job-2 agent-1   -> the only matching agent is busy; this job is next in the queue
+         0s  show wait job-3 agent-1   -> the only matching agent is busy; job-2 is ahead in the queue
          1s  cordon A1
-         1s  show wait job-3 agent-1   -> the agents that could run it take no work (cordoned, draining or leaving): A1
+         1s  show wait job-3 agent-1   -> all matching agents are cordoned, draining or shutting down: A1
          2s  uncordon A1
          2s  complete L1 success
          2s  retire-agent agent-1
-         2s  show wait job-3 agent-1   -> the agents that could run it have left: A1
+         2s  show wait job-3 agent-1   -> all matching agents have left the farm: A1
          3s  agent A2
          3s  cordon A2
-         3s  show wait job-3 agent-2   -> the agents that could run it take no work (cordoned, draining or leaving): A2; `stead agent uncordon NAME` ends that",
+         3s  show wait job-3 agent-2   -> all matching agents are cordoned, draining or shutting down: A2; `stead agent uncordon NAME` lets an agent accept jobs again",
     );
 }
 
@@ -55,9 +55,9 @@ fn a_job_behind_a_lock_says_whose_it_is() {
          0s  admit R4 open d
          0s  show wait job-2 agent-1   -> the run's concurrency group `g` is held by run-1 (ci)
          0s  show wait job-6 agent-1   -> concurrency group `h` is held by job-5 (b of run-3)
-         0s  show wait job-7 agent-1   -> its run is still being submitted
+         0s  show wait job-7 agent-1   -> the run is still being submitted
          0s  assign job-3 agent-1
-         0s  show wait job-4 agent-1   -> as many legs of its matrix run as `max-parallel` allows: 1",
+         0s  show wait job-4 agent-1   -> the matrix has reached its `max-parallel` limit of 1",
     );
 }
 
@@ -72,7 +72,8 @@ fn a_list_of_labels_that_is_cut_says_so_and_spends_no_room_on_what_it_hides() {
     );
     // As every version writes it.
     let known = "a b c d e f g h i steading.parts x y".split(' ').map(str::to_owned).collect();
-    let row = crate::explain::Wait::NoLabel { label: "gpu".to_owned(), known }.in_a_row();
+    let row = crate::explain::Wait::NoLabel { label: "gpu".to_owned(), known }
+        .in_a_row(crate::notes::Notes::UpToLevel13);
     assert_eq!(row, "no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i");
 }
 
@@ -81,11 +82,17 @@ fn a_label_that_no_person_wrote_is_told_by_what_to_do() {
     for (label, want) in [
         (
             "steading.actions",
-            "it uses actions (a `./path` may use others), and no agent was started with \
-             `--actions`, such as `--actions '*=https://github.com'`",
+            "the job uses third-party or local actions, and no agent was started with \
+             `--actions` (for example, `--actions '*=https://github.com'`)",
         ),
-        ("steading.containers", "it uses containers, and no agent was started with `--containers`"),
-        ("steading.new", "every agent is too old for it, and lacks `steading.new`: upgrade one"),
+        (
+            "steading.containers",
+            "the job uses containers, and no agent was started with `--containers`",
+        ),
+        (
+            "steading.new",
+            "every agent is too old for this job (missing `steading.new`); upgrade an agent",
+        ),
         ("gpu", "no agent has label `gpu`; known labels: linux"),
     ] {
         let known = ["linux", "steading.parts"].map(str::to_owned).into();

@@ -64,6 +64,12 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                             Assignment { job: *job, agent, incarnation }
                         }));
                 }
+                if let Proposal::AdmitReplica { level: known, .. }
+                | Proposal::UpdateReplica { level: known, .. } = &mut proposal
+                {
+                    // Keeps the stories of released levels the same when a level is added.
+                    *known = level.max(13);
+                }
                 let answer = state.apply(now, proposal).ok();
                 answers.update(format!("{answer:?}").as_bytes());
             }
@@ -76,12 +82,13 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     let unless = "unless only these stories have changed, or how an effect is printed";
     let before = [
         "050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486",
-        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3",
+        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3", "10ef16a3",
     ];
     assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
+    assert_eq!(chains[12], "e1bf423e", "the rows of release 0.2.0 (level 13) changed; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (13, "e1bf423e"),
+        (14, "d964e3ff"),
         "rows are others: that takes a new level; {unless}"
     );
 }

@@ -7,10 +7,10 @@ fn one_run_of_a_group_goes_on_and_the_newest_other_waits() {
          0s  admit R1 a group=g            -> run-1, dispatch
          1s  admit R2 a group=g            -> run-2, dispatch
          1s  show queue                    -> job-1
-         1s  assign job-2 agent-1          -> not job-2: another one has the concurrency group
+         1s  assign job-2 agent-1          -> not job-2: another run or job holds the concurrency group
          2s  admit R3 a group=g            -> run-3, run-2 is cancelled, dispatch
-         2s  show why run-2                -> run-3 took its place in line for concurrency group `g`
-         2s  show why job-2                -> run-3 took its place in line for concurrency group `g`
+         2s  show why run-2                -> superseded by run-3 while waiting for concurrency group `g`
+         2s  show why job-2                -> superseded by run-3 while waiting for concurrency group `g`
          2s  show group g                  -> run-1 run-3
          3s  admit R4 a group=other
          3s  show queue                    -> job-1 job-4
@@ -40,7 +40,7 @@ fn who_goes_on_is_cancelled_but_holds_the_group_until_its_lease_is_over() {
          0s  admit R1 a b group=g
          0s  assign job-1 agent-1
          1s  admit R2 a group=g cancels    -> run-2, cancel L1 agent-1
-         1s  show why run-1                -> run-2 cancels what goes on in concurrency group `g`
+         1s  show why run-1                -> cancelled by run-2, which has `cancel-in-progress` in concurrency group `g`
          1s  show job-2                    -> cancelled cancelled
          1s  show group g                  -> run-1 run-2
          1s  show queue                    ->
@@ -90,7 +90,7 @@ fn legs_of_one_matrix_share_a_group_as_any_others_do() {
          0s  show job-2                    -> cancelled cancelled
          0s  admit R2 a/0(group=h,queues) a/1(group=h,queues) a/2(group=h,queues) a/3(group=h,queues) a/4(group=h,queues)
          0s  show group h                  -> job-4 job-5 job-6 job-7
-         0s  show why job-8                -> 3 others wait for concurrency group `h`
+         0s  show why job-8                -> the queue of concurrency group `h` is full (3 waiting)
          0s  admit R3 b(group=h)
          0s  show group h                  -> job-4 job-9
          0s  show job-7                    -> cancelled cancelled",
@@ -117,7 +117,7 @@ fn a_later_job_of_a_run_joins_when_it_is_planned() {
 fn a_run_that_wants_twice_what_it_has_is_cancelled() {
     check(
         "0s  admit R1 a(group=g) group=g           -> run-1, run-1 is cancelled
-         0s  show why run-1                        -> a job of it waits for concurrency group `g`, which it has
+         0s  show why run-1                        -> deadlock: a job is waiting for concurrency group `g`, which its own run holds
          0s  show group g                          -> free",
     );
 }
@@ -134,7 +134,7 @@ fn the_younger_of_two_runs_that_wait_for_each_other_is_cancelled() {
          2s  show group h                          -> run-2 job-3
          3s  complete L2 success                   -> plan run-2 r0
          4s  extend run-2 seen=1 d(group=g)        -> run-2 is cancelled, dispatch
-         4s  show why run-2                        -> deadlock at concurrency group `g`: it and run-1 wait for each other
+         4s  show why run-2                        -> deadlock on concurrency group `g`: this run and run-1 are waiting for each other
          4s  show group g                          -> run-1
          4s  show queue                            -> job-3",
     );

@@ -13,11 +13,11 @@ fn a_token_works_once_and_answers_the_same_key_again() {
         (0, "token t agent uses=1 ttl=900000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
         (2, "redeem t s k1 a", "agent/a"),
-        (3, "redeem t s k2 b", "! token was used as often as it may be"),
-        (4, "redeem t s k1 c", "! token is bound to another name"),
-        (5, "redeem t x k1 a", "! token is not known"),
-        (6, "redeem u s k1 a", "! token is not known"),
-        (900_000, "redeem t s k1 a", "! token has expired"),
+        (3, "redeem t s k2 b", "! the join token has no uses left"),
+        (4, "redeem t s k1 c", "! the join token was created for a different name"),
+        (5, "redeem t x k1 a", "! join token not found"),
+        (6, "redeem u s k1 a", "! join token not found"),
+        (900_000, "redeem t s k1 a", "! the join token has expired"),
     ]);
 }
 
@@ -25,12 +25,8 @@ fn a_token_works_once_and_answers_the_same_key_again() {
 fn a_refused_try_uses_nothing_up() {
     check(&[
         (0, "token t agent uses=1 ttl=900000", "ok"),
-        (1, "redeem t x k1 a", "! token is not known"),
-        (
-            2,
-            "redeem t s k1 a/b",
-            "! name has other characters than letters, digits, `-`, `_` and `.`",
-        ),
+        (1, "redeem t x k1 a", "! join token not found"),
+        (2, "redeem t s k1 a/b", "! a name may contain only letters, digits, `-`, `_` and `.`"),
         (3, "redeem t s k1 a", "agent/a"),
     ]);
 }
@@ -38,8 +34,7 @@ fn a_refused_try_uses_nothing_up() {
 #[test]
 fn a_name_with_a_grant_is_never_free_again() {
     const YEAR: u64 = 365 * CERTIFICATE_MS;
-    let granted =
-        "! name has grants: it goes to the key that had it, or by a token that is bound to it";
+    let granted = "! this name has grants, so logging in under it requires its previous key or a join token created with `--name`";
     check(&[
         (0, "token t client uses=9 ttl=900000", "ok"),
         (1, "redeem t s k1 ada", "client/ada"),
@@ -56,7 +51,7 @@ fn a_name_with_a_grant_is_never_free_again() {
         (
             YEAR,
             "redeem u s k6 di",
-            "! no room for more members, of which there are 3: remove some, or wait until some are over",
+            "! too many members (the limit is 3); remove some or wait until some finish",
         ),
         (YEAR, "deny client/bo", "ok"),
         (YEAR, "restore", "ok"),
@@ -64,7 +59,7 @@ fn a_name_with_a_grant_is_never_free_again() {
         (YEAR, "redeem v s k5 ada", granted),
         (YEAR, "redeem v s k1 ada", "client/ada"),
         // The denial stays, and the key that it was for is forgotten.
-        (YEAR, "redeem v s k2 bo", "! it was denied to the cluster"),
+        (YEAR, "redeem v s k2 bo", "! access was revoked with `stead deny`"),
         (YEAR, "allow client/bo", "ok"),
         (YEAR, "redeem v s k2 bo", granted),
         (YEAR, "renew client bo k2", granted),
@@ -78,18 +73,22 @@ fn nobody_takes_a_name_that_another_key_has() {
     check(&[
         (0, "token t agent uses=9 ttl=900000000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
-        (2, "redeem t s k2 a", "! name belongs to another key"),
+        (2, "redeem t s k2 a", "! this name is already in use with a different key"),
         // Another role is another name.
         (3, "token c client uses=9 ttl=900000000", "ok"),
         (4, "redeem c s k2 a", "client/a"),
         // Who may have the name is said by a token that is bound to it.
         (5, "token b agent uses=1 ttl=900000 name=a", "ok"),
-        (6, "redeem b s k3 z", "! token is bound to another name"),
+        (6, "redeem b s k3 z", "! the join token was created for a different name"),
         (7, "redeem b s k3 -", "agent/a"),
-        (8, "redeem t s k1 a", "! name belongs to another key"),
-        (9, "renew agent a k1", "! name belongs to another key"),
+        (8, "redeem t s k1 a", "! this name is already in use with a different key"),
+        (9, "renew agent a k1", "! this name is already in use with a different key"),
         (10, "renew agent a k3", "ok"),
-        (10 + CERTIFICATE_MS - 1, "redeem t s k4 a", "! name belongs to another key"),
+        (
+            10 + CERTIFICATE_MS - 1,
+            "redeem t s k4 a",
+            "! this name is already in use with a different key",
+        ),
         (10 + CERTIFICATE_MS, "redeem t s k4 a", "agent/a"),
     ]);
 }
@@ -100,8 +99,8 @@ fn a_token_that_was_revoked_is_unknown() {
         (0, "token t client uses=2 ttl=900000", "ok"),
         (1, "redeem t s k1 a", "client/a"),
         (2, "revoke t", "ok"),
-        (3, "redeem t s k1 a", "! token is not known"),
-        (4, "revoke t", "! token is not known"),
+        (3, "redeem t s k1 a", "! join token not found"),
+        (4, "revoke t", "! join token not found"),
     ]);
 }
 
@@ -111,10 +110,10 @@ fn who_is_denied_neither_joins_nor_renews() {
         (0, "token t agent uses=2 ttl=900000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
         (2, "deny agent/a", "ok"),
-        (3, "redeem t s k1 a", "! it was denied to the cluster"),
-        (4, "renew agent a k1", "! it was denied to the cluster"),
+        (3, "redeem t s k1 a", "! access was revoked with `stead deny`"),
+        (4, "renew agent a k1", "! access was revoked with `stead deny`"),
         (5, "allow agent/a", "ok"),
-        (6, "allow agent/a", "! it is not denied"),
+        (6, "allow agent/a", "! this identity is not on the deny list"),
         (7, "redeem t s k1 a", "agent/a"),
     ]);
 }
@@ -128,7 +127,7 @@ fn full_tables_forget_what_is_over_and_refuse_otherwise() {
         (
             1,
             "token d agent uses=9 ttl=10",
-            "! no room for more tokens, of which there are 3: remove some, or wait until some are over",
+            "! too many tokens (the limit is 3); remove some or wait until some finish",
         ),
         (10, "token d agent uses=9 ttl=10", "ok"),
         (11, "redeem b s k1 a", "agent/a"),
@@ -137,7 +136,7 @@ fn full_tables_forget_what_is_over_and_refuse_otherwise() {
         (
             14,
             "redeem b s k4 d",
-            "! no room for more members, of which there are 3: remove some, or wait until some are over",
+            "! too many members (the limit is 3); remove some or wait until some finish",
         ),
         (12 + CERTIFICATE_MS, "redeem b s k4 d", "agent/d"),
     ]);
@@ -262,5 +261,5 @@ fn show(effect: &Effect) -> String {
 
 #[test]
 fn a_rejection_is_words_that_a_person_reads() {
-    assert_eq!(Rejection::TokenDiffers.to_string(), "another token has this id");
+    assert_eq!(Rejection::TokenDiffers.to_string(), "another join token has this id");
 }

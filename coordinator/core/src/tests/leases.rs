@@ -7,15 +7,15 @@ fn an_expired_lease_cannot_report() {
          0s   agent A2
          0s   admit R1 a
          0s   assign job-1 agent-1           -> offer L1 agent-1 job-1#1
-         0s   assign job-1 agent-2           -> not job-1: job is not waiting for an agent
+         0s   assign job-1 agent-2           -> not job-1: the job is not queued
          15s  expire L1                      -> revoke L1 agent-1, dispatch
          15s  expire L1                      -> nothing
-         16s  complete L1 success            -> ! lease is not held under this epoch
-         16s  release L1 preempted started   -> ! lease is not held under this epoch
-         16s  artifact L1 bin                -> ! lease is not held under this epoch
-         16s  claim L1 X                     -> ! lease is not held under this epoch
+         16s  complete L1 success            -> ! the agent no longer holds the job's lease
+         16s  release L1 preempted started   -> ! the agent no longer holds the job's lease
+         16s  artifact L1 bin                -> ! the agent no longer holds the job's lease
+         16s  claim L1 X                     -> ! the agent no longer holds the job's lease
          17s  assign job-1 agent-2           -> offer L2 agent-2 job-1#2
-         18s  complete L1 success            -> ! lease is not held under this epoch
+         18s  complete L1 success            -> ! the agent no longer holds the job's lease
          19s  complete L2 success            -> run-1 is success",
     );
 }
@@ -139,14 +139,14 @@ fn an_assignment_is_checked_when_it_is_applied() {
          0s  agent A2
          0s  admit R1 a(cpu=1500,on=linux) b(cpu=501) c(mem=101) d(on=linux+gpu) e(cpu=500) f
          1s  assign job-1 agent-1         -> offer L1 agent-1 job-1#1
-         1s  assign job-2 agent-1         -> not job-2: agent has no room
-         1s  assign job-3 agent-1         -> not job-3: agent has no room
-         1s  assign job-4 agent-1         -> not job-4: agent lacks label `gpu`
-         1s  assign job-5 agent-9         -> not job-5: agent is not known
-         1s  assign job-9 agent-1         -> not job-9: job is not waiting for an agent
-         2s  assign job-5 agent-1 job-6 agent-1 -> offer L2 agent-1 job-5#1, not job-6: agent has no room
+         1s  assign job-2 agent-1         -> not job-2: the agent has no free capacity
+         1s  assign job-3 agent-1         -> not job-3: the agent has no free capacity
+         1s  assign job-4 agent-1         -> not job-4: the agent does not have label `gpu`
+         1s  assign job-5 agent-9         -> not job-5: agent not found
+         1s  assign job-9 agent-1         -> not job-9: the job is not queued
+         2s  assign job-5 agent-1 job-6 agent-1 -> offer L2 agent-1 job-5#1, not job-6: the agent has no free capacity
          3s  retire-agent agent-2
-         3s  assign job-6 agent-2         -> not job-6: agent has left and takes no more work",
+         3s  assign job-6 agent-2         -> not job-6: the agent has left the farm and accepts no more jobs",
     );
 }
 
@@ -156,7 +156,7 @@ fn no_more_legs_run_than_the_matrix_allows() {
         "0s  agent A1 slots=9
          0s  admit R1 a/0(max=2) a/1(max=2) a/2(max=2)
          0s  show place agent-1        -> job-1 agent-1, job-2 agent-1
-         1s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1 -> offer L1 agent-1 job-1#1, offer L2 agent-1 job-2#1, not job-3: key of the job runs as many legs as it may
+         1s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1 -> offer L1 agent-1 job-1#1, offer L2 agent-1 job-2#1, not job-3: the job's matrix has reached its `max-parallel` limit
          1s  show place agent-1        ->
          2s  complete L2 success       -> dispatch
          2s  show place agent-1        -> job-3 agent-1

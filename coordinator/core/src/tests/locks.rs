@@ -35,7 +35,7 @@ fn a_call_that_is_cancelled_in_its_group_holds_that_until_it_has_tidied_up() {
          1s admit R2 d:(group=g,fast,needed,cancels) more
          1s show job-2     -> L1 cancelling
          2s complete L1 cancelled cancelled
-         2s extend run-1 d:b r=1 seen=2   -> ! plan is of revision 1, the run is at 2
+         2s extend run-1 d:b r=1 seen=2   -> ! the plan is for revision 1 of the run, which is now at revision 2
          2s extend run-1 d:tidy(always) r=2 seen=2
          3s admit R3 d:(group=g,fast,needed,cancels) more
          3s show job-3     -> cancelled cancelled
@@ -69,7 +69,7 @@ fn a_rollback_keeps_its_place_and_does_not_wait_for_a_call_that_only_asks() {
          1s show group g -> job-1 job-3 job-4
          2s complete L1 success
          2s extend run-1 d:ship(to=production) r=1 seen=2
-         2s show why job-5 -> job-3, of a rollback, wants concurrency group `g`: `stead retry` asks anew
+         2s show why job-5 -> a rollback (job-3) needs concurrency group `g`; run `stead retry` to request the deployment again
          2s show group g -> job-3 job-4",
     );
 }
@@ -83,7 +83,7 @@ fn nor_does_it_wait_for_the_run_of_such_a_call() {
          0s show group whole -> run-1
          1s admit R2 more group=whole trust=trusted by=ci
          1s extend run-2 first(returning) r=0 more
-         1s show why job-2   -> run-2, of a rollback, wants concurrency group `whole`: `stead retry` asks anew
+         1s show why job-2   -> a rollback (run-2) needs concurrency group `whole`; run `stead retry` to request the deployment again
          1s show group whole -> run-2
          2s admit R3 a group=whole cancels trust=trusted by=ci
          2s show queue       -> job-3",
@@ -121,14 +121,14 @@ fn jobs_that_wait_for_their_own_call_or_for_each_others_end_the_youngest_run() {
          1s extend run-1 other(group=g) r=1 seen=1 more
          1s show group g    -> job-1 job-3
          1s extend run-1 d:b(group=g) r=2 seen=1 more
-         1s show why run-1  -> a job of it waits for concurrency group `g`, which it has"
+         1s show why run-1  -> deadlock: a job is waiting for concurrency group `g`, which its own run holds"
     ));
     check(&format!(
         "{HELD}
          1s admit R2 e:(group=h,fast,needed) more
          1s extend run-2 e:a(group=g) r=0 seen=1
          1s extend run-1 d:b(group=h) r=1 seen=1
-         1s show why run-2  -> deadlock at concurrency group `h`: it and run-1 wait for each other
+         1s show why run-2  -> deadlock on concurrency group `h`: this run and run-1 are waiting for each other
          1s show group h    -> job-5"
     ));
 }

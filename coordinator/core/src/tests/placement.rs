@@ -209,8 +209,8 @@ fn spot_machines_are_for_those_who_want_them() {
          0s  agent A2 slots=3 pool=steady
          0s  admit R1 a(spot=never) b(spot=only) c(spot=only) d(spot=prefer) e
          0s  show place agent-1 agent-2 -> job-1 agent-2, job-2 agent-1, job-4 agent-2, job-5 agent-2
-         0s  assign job-1 agent-1       -> not job-1: job does not run on machines of this kind
-         0s  assign job-2 agent-2       -> not job-2: job does not run on machines of this kind
+         0s  assign job-1 agent-1       -> not job-1: the job's `spot` setting excludes this agent
+         0s  assign job-2 agent-2       -> not job-2: the job's `spot` setting excludes this agent
          1s  admit R2 f(spot=prefer) priority=1
          1s  show place agent-1 agent-2 -> job-6 agent-1, job-1 agent-2, job-4 agent-2, job-5 agent-2",
     );
@@ -245,7 +245,7 @@ fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_
          1s  assign job-2 agent-2
          2s  release L3 agent_lost started
          2s  show place agent-1 agent-2 -> job-3 agent-2
-         2s  show wait job-2 agent-1 agent-2 -> it has lost attempts at A2: another agent is to have the next
+         2s  show wait job-2 agent-1 agent-2 -> earlier attempts were lost on A2, so the job needs a different agent
          2s  show place agent-2         -> job-2 agent-2
          31s show place agent-1 agent-2 -> job-3 agent-2
          32s show place agent-1 agent-2 -> job-2 agent-2
@@ -374,7 +374,7 @@ fn an_agent_without_node_gets_jobs_with_actions_only_where_no_other_could_run_th
          0s  show place agent-2         -> job-3 agent-2, job-4 agent-2
          0s  assign job-1 agent-1 job-3 agent-2 job-4 agent-2
          900s show place agent-1 agent-2 ->
-         900s show wait job-2 agent-1 agent-2 -> the one agent that could run it is full; it is the next in line",
+         900s show wait job-2 agent-1 agent-2 -> the only matching agent is busy; this job is next in the queue",
     );
 }
 

@@ -13,8 +13,8 @@ fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
         "0s admit R1 a project=Acme/Web
          0s admit R2 a project=@1
          0s show rights ada Acme/Web  -> run
-         0s project web               -> ! feature level 3 cannot be used or set, the group is at 2
-         0s admit R3 a trust=foreign  -> ! feature level 3 cannot be used or set, the group is at 2
+         0s project web               -> ! feature level 3 is not available; the cluster is at level 2
+         0s admit R3 a trust=foreign  -> ! feature level 3 is not available; the cluster is at level 2
          1s level 3
          1s show projects             -> Acme/Web@1
          1s show rights ada Acme/Web  -> run
@@ -23,7 +23,7 @@ fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
          2s show secrets run-1        -> none
          3s admit R4 a project=Acme/Web trust=own
          3s show secrets run-3        -> TOKEN
-         4s project Other             -> ! a new project's name has at most 64 letters in lower case, digits, `.`, `_` and `-`
+         4s project Other             -> ! a project name may contain only lower-case letters, digits, `.`, `_` and `-`, and at most 64 characters
          5s grant * * none
          5s level 4
          5s show rights ada Acme/Web  -> none",
@@ -54,19 +54,19 @@ fn grants_add_up_and_nobody_vouches_for_all() {
          0s show rights ada web       -> manage
          0s show rights ada shop      -> none
          0s show rights ci shop       -> run vouch
-         0s grant * web run vouch     -> ! `vouch` is for one name, with the right to `run` at least
-         0s grant bo web read vouch   -> ! `vouch` is for one name, with the right to `run` at least
-         0s grant admin:x web read    -> ! name has other characters than letters, digits, `-`, `_` and `.`
-         0s grant ada wiki read       -> ! project is not known
+         0s grant * web run vouch     -> ! `vouch` can be granted only to a single name, together with `run` or `manage`
+         0s grant bo web read vouch   -> ! `vouch` can be granted only to a single name, together with `run` or `manage`
+         0s grant admin:x web read    -> ! a name may contain only letters, digits, `-`, `_` and `.`
+         0s grant ada wiki read       -> ! project not found
          0s grant bo web read
-         0s grant cy web read         -> ! no room for more grants of a project, of which there are 3: remove some
+         0s grant cy web read         -> ! too many grants in the project (the limit is 3); remove some first
          0s grant bo web run",
     );
 }
 
 #[test]
 fn what_is_under_way_when_a_right_goes_changes_nothing() {
-    let lost = "! the right to do this was taken away meanwhile";
+    let lost = "! you no longer have permission to do this";
     check(&format!(
         "0s project p
          0s grant ada p manage
@@ -91,7 +91,7 @@ fn forks_shut_out_nobody_but_forks() {
          0s agent A1 slots=9 on=foreign/self-hosted
          0s admit R1 a b trust=foreign
          0s assign job-1 agent-1
-         1s admit R2 a trust=foreign  -> ! no room for more queued jobs of foreign runs of the project, which has 1 of at most 1: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         1s admit R2 a trust=foreign  -> ! the project has too many queued jobs of untrusted runs (1, and the limit is 1); try again when some have started, cancel some runs, or ask an admin to raise the limit with `stead project set --queued`
          1s admit R3 a b trust=trusted
          1s show place agent-1        -> job-3 agent-1",
     );
@@ -103,7 +103,7 @@ fn no_limit_of_its_project_refuses_a_rollback() {
         "0s project p
          0s set p queued=1 requests=1
          0s admit R1 a
-         1s admit R2 a            -> ! no room for more queued jobs of the project, which has 1 of at most 1: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         1s admit R2 a            -> ! the project has too many queued jobs (1, and the limit is 1); try again when some have started, cancel some runs, or ask an admin to raise the limit with `stead project set --queued`
          1s admit R3 a(returning)
          1s show job-2            -> queued
          2s admit R3 a(returning) -> run-2 again",
@@ -117,8 +117,8 @@ fn a_restored_farm_begins_nothing_until_it_is_resumed() {
          1s restore
          2s agent A1
          2s show place agent-10000001        ->
-         2s assign job-1 agent-10000001      -> not job-1: farm was restored, and waits for `stead cluster resume`
-         2s show wait job-1 agent-10000001   -> the farm was restored, and waits for `stead cluster resume`
+         2s assign job-1 agent-10000001      -> not job-1: the farm is paused after a restore, until an admin runs `stead cluster resume`
+         2s show wait job-1 agent-10000001   -> the farm is paused after a restore, until an admin runs `stead cluster resume`
          3s resume                           -> dispatch
          3s show place agent-10000001        -> job-1 agent-10000001",
     );
@@ -167,7 +167,7 @@ fn each_run_has_the_secrets_of_its_trust() {
          0s show secrets run-3          -> none
          1s secret p Npm remove
          1s show secrets run-2          -> none
-         2s secret p deploy bytes=50000 -> ! a limit is exceeded: size of a value is 50000, at most 49216
+         2s secret p deploy bytes=50000 -> ! the size in bytes of the value is 50000, but the limit is 49216
          2s show secrets run-1          -> DEPLOY",
     );
 }
@@ -178,16 +178,16 @@ fn strangers_jobs_and_others_never_meet_on_an_agent() {
         "0s project p
          0s agent A1 slots=9 on=linux
          0s admit R1 a(on=linux) b trust=foreign
-         0s show wait job-1 agent-1     -> its run is a stranger's, and no agent was started with `--foreign`
+         0s show wait job-1 agent-1     -> the run is untrusted, and no agent was started with `--foreign`
          0s agent A2 slots=9 on=foreign/linux+foreign/self-hosted
          0s admit R2 c(on=linux) d(on=foreign/linux) trust=trusted
-         0s show why job-4              -> `runs-on` has `foreign/linux`: the farm alone puts `foreign/` before labels, leave it out
+         0s show why job-4              -> invalid label `foreign/linux` in `runs-on`: the prefix `foreign/` is reserved, so remove it
          0s show place agent-1 agent-2  -> job-1 agent-2, job-3 agent-1, job-2 agent-2
-         0s assign job-1 agent-1        -> not job-1: agent lacks label `foreign/linux`
-         0s assign job-2 agent-1        -> not job-2: agent lacks label `foreign/self-hosted`
-         0s assign job-3 agent-2        -> not job-3: agent lacks label `linux`
+         0s assign job-1 agent-1        -> not job-1: the agent does not have label `foreign/linux`
+         0s assign job-2 agent-1        -> not job-2: the agent does not have label `foreign/self-hosted`
+         0s assign job-3 agent-2        -> not job-3: the agent does not have label `linux`
          1s set p forks=off
-         1s admit R3 a trust=foreign    -> ! project runs nothing of forks: `stead project set NAME --forks ask` changes that",
+         1s admit R3 a trust=foreign    -> ! workflows from forks are disabled for this project; enable them with `stead project set NAME --forks ask`",
     );
 }
 
@@ -216,7 +216,7 @@ fn a_full_queue_of_the_highest_priority_keeps_no_other_project_waiting() {
          0s set big queued=6
          0s agent A1 slots=2
          0s admit R1 a b c d e f project=big priority=60 more
-         0s admit R2 a project=big by=other  -> ! no room for more queued jobs of the project, which has 6 of at most 6: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         0s admit R2 a project=big by=other  -> ! the project has too many queued jobs (6, and the limit is 6); try again when some have started, cancel some runs, or ask an admin to raise the limit with `stead project set --queued`
          0s assign job-1 agent-1 job-2 agent-1
          1s admit R3 a project=small priority=-60
          2s complete L1 success
@@ -235,8 +235,8 @@ fn a_project_holds_no_more_slots_than_it_may() {
          0s admit R1 a b c
          0s admit R2 d project=other
          0s show place agent-1       -> job-1 agent-1, job-4 agent-1, job-2 agent-1
-         0s assign job-1 agent-1 job-2 agent-1 job-3 agent-1 -> offer L1 agent-1 job-1#1, offer L2 agent-1 job-2#1, not job-3: project holds as many slots as it may
-         0s show wait job-3 agent-1  -> its project holds as many slots as it may: 2
+         0s assign job-1 agent-1 job-2 agent-1 job-3 agent-1 -> offer L1 agent-1 job-1#1, offer L2 agent-1 job-2#1, not job-3: the project has reached its slot limit
+         0s show wait job-3 agent-1  -> the project has reached its slot limit of 2
          1s set p slots=0            -> dispatch
          1s show place agent-1       -> job-4 agent-1, job-3 agent-1",
     );
@@ -250,7 +250,7 @@ fn request_ids_are_a_projects_own_and_bounded_for_it() {
          0s  admit R1 a by=ada
          0s  admit R1 a by=ada project=other  -> run-2, dispatch
          0s  admit R2 a by=bo
-         0s  admit R3 a by=cy                 -> ! no room for more requests of the project, which has 2 of at most 2: each counts for a day, or an admin raises `stead project set --requests`
+         0s  admit R3 a by=cy                 -> ! the project has too many requests (2, and the limit is 2); each request counts for a day, and an admin can raise the limit with `stead project set --requests`
          0s  admit R1 a by=ada                -> run-1 again
          0s  cancel run-1 C1                  -> run-1 is cancelled, dispatch
          25h admit R3 a by=cy",
@@ -281,19 +281,19 @@ fn nobody_inherits_anything_with_the_name_of_a_removed_project() {
          0s grant ada p manage
          0s secret p token
          0s project q
-         0s set q repository=acme/web   -> ! repository `acme/web` belongs to project `p`: take it from that one first
+         0s set q repository=acme/web   -> ! repository `acme/web` belongs to project `p`; remove it from that project first
          0s admit R1 a trust=own
          1s remove-project p            -> run-1 is cancelled
          1s show rights ada p           -> none
-         1s retry run-1 Q1              -> ! project is being removed: its name is free when its runs have ended
-         1s project p                   -> ! project is being removed: its name is free when its runs have ended
+         1s retry run-1 Q1              -> ! the project is being removed; its name becomes available when its runs have finished
+         1s project p                   -> ! the project is being removed; its name becomes available when its runs have finished
          1s set q repository=acme/web
          1s show not-kept 100           -> run-1
          2s retire run-1
          2s project p
          2s show projects               -> p@3 q@2
-         3s secret p late number=1      -> ! project is not known
-         3s admit R2 a trust=own number=1 -> ! project is not known
+         3s secret p late number=1      -> ! project not found
+         3s admit R2 a trust=own number=1 -> ! project not found
          3s admit R3 a trust=trusted
          3s show secrets run-2          -> none",
     );

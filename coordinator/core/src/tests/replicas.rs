@@ -11,18 +11,18 @@ fn a_directory_is_a_member_once_and_an_empty_one_is_somebody_new() {
         ("admit b unix:/b", "1:a@unix:/a 2:b@unix:/b"),
         ("admit c unix:/b", "1:a@unix:/a 2:b@unix:/b 3:c@unix:/b"),
         ("admit b unix:/elsewhere", "1:a@unix:/a 2:b@unix:/elsewhere 3:c@unix:/b"),
-        ("update 2 c unix:/b", "! replica and directory do not belong together"),
-        ("update 2 d unix:/b", "! replica and directory do not belong together"),
-        ("admit xyz unix:/b", "! replica and directory do not belong together"),
+        ("update 2 c unix:/b", "! the data directory belongs to a different coordinator"),
+        ("update 2 d unix:/b", "! the data directory belongs to a different coordinator"),
+        ("admit xyz unix:/b", "! the data directory belongs to a different coordinator"),
     ]);
 }
 
 #[test]
 fn an_id_that_was_never_given_out_is_nobodys() {
     check(&[
-        ("update 0 a unix:/a", "! replica is not known"),
-        ("update 2 a unix:/a", "! replica is not known"),
-        ("update 18446744073709551615 a unix:/a", "! replica is not known"),
+        ("update 0 a unix:/a", "! coordinator not found"),
+        ("update 2 a unix:/a", "! coordinator not found"),
+        ("update 18446744073709551615 a unix:/a", "! coordinator not found"),
         ("admit b unix:/b", "2:b@unix:/b"),
     ]);
 }
@@ -40,16 +40,19 @@ fn the_founder_keeps_its_id_though_others_were_admitted_first() {
 fn who_was_removed_stays_out_and_the_last_one_stays_in() {
     check(&[
         ("update 1 a unix:/a", "1:a@unix:/a"),
-        ("remove 1", "! replica is the last one of the group"),
+        ("remove 1", "! this is the cluster's last coordinator"),
         ("admit b unix:/b", "1:a@unix:/a 2:b@unix:/b"),
         ("remove 2", "1:a@unix:/a 2:b@unix:/b(removed)"),
         ("remove 2", "1:a@unix:/a 2:b@unix:/b(removed)"),
-        ("remove 1", "! replica is the last one of the group"),
-        ("remove 9", "! replica is not known"),
-        ("admit b unix:/b", "! replica was removed from the group; begin with an empty directory"),
+        ("remove 1", "! this is the cluster's last coordinator"),
+        ("remove 9", "! coordinator not found"),
+        (
+            "admit b unix:/b",
+            "! this coordinator was removed from the cluster; start it with an empty data directory",
+        ),
         (
             "update 2 b unix:/b",
-            "! replica was removed from the group; begin with an empty directory",
+            "! this coordinator was removed from the cluster; start it with an empty data directory",
         ),
         ("admit c unix:/b", "1:a@unix:/a 2:b@unix:/b(removed) 3:c@unix:/b"),
     ]);
@@ -64,7 +67,7 @@ fn a_full_table_forgets_who_was_removed_first() {
         ("admit d unix:/d", "1:a@unix:/a 2:b@unix:/b 3:c@unix:/c 4:d@unix:/d"),
         (
             "admit e unix:/e",
-            "! no room for more coordinators, of which there are 4: remove some, or wait until some are over",
+            "! too many coordinators (the limit is 4); remove some or wait until some finish",
         ),
         ("remove 3", "1:a@unix:/a 2:b@unix:/b 3:c@unix:/c(removed) 4:d@unix:/d"),
         ("admit e unix:/e", "1:a@unix:/a 2:b@unix:/b 4:d@unix:/d 5:e@unix:/e"),

@@ -6,14 +6,14 @@ fn a_run_goes_on_from_what_failed() {
         "0s  agent A1 slots=9
          0s  admit R1 more a(needed) b(needed)
          0s  assign job-1 agent-1 job-2 agent-1
-         1s  retry run-1 Q1                          -> ! run still goes on
+         1s  retry run-1 Q1                          -> ! the run is still in progress
          1s  complete L1 success                     -> plan run-1 r0
          1s  complete L2 failure user                -> nothing
          2s  extend run-1 seen=2 c(skipped) d(needed) more -> dispatch
          2s  assign job-4 agent-1
          3s  complete L3 success                     -> plan run-1 r1
          3s  extend run-1 r=1 seen=3                 -> run-1 is failure
-         4s  retry run-1 Q1 c r=1                    -> ! plan is of revision 1, the run is at 2
+         4s  retry run-1 Q1 c r=1                    -> ! the plan is for revision 1 of the run, which is now at revision 2
          4s  retry run-1 Q1 c                        -> plan run-1 r3, dispatch
          4s  retry run-1 Q1 c                        -> nothing
          4s  show run-1                              -> open
@@ -27,8 +27,8 @@ fn a_run_goes_on_from_what_failed() {
          7s  extend run-1 r=4 seen=3 c               -> dispatch
          8s  assign job-5 agent-1
          9s  complete L5 success                     -> run-1 is success
-         9s  retry run-1 Q2                          -> ! nothing of the run failed or was cancelled
-         9s  retry run-9 Q3                          -> ! run is not known",
+         9s  retry run-1 Q2                          -> ! the run has no failed or cancelled jobs to retry
+         9s  retry run-9 Q3                          -> ! run not found",
     );
 }
 
@@ -54,7 +54,7 @@ fn a_job_that_is_planned_anew_counts_on_from_the_one_whose_place_it_takes() {
          6s  extend run-1 r=7 b
          6s  assign job-5 agent-1          -> offer L4 agent-1 job-5#2
          6s  show attempts job-5           -> #1 none
-         7s  late L2 failure user          -> ! job is not known
+         7s  late L2 failure user          -> ! job not found
          8s  complete L4 success
          8s  cancel run-1 C3
          9s  retire run-1
@@ -126,16 +126,16 @@ fn a_late_result_is_remembered_and_a_doubled_one_is_not() {
          0s   assign job-1 agent-1
          15s  expire L1
          15s  show attempts job-1          -> #1 agent_lost
-         16s  complete L1 success          -> ! lease is not held under this epoch
+         16s  complete L1 success          -> ! the agent no longer holds the job's lease
          16s  late L1 success
          16s  show stale job-1             -> 1 #1 success
          17s  assign job-1 agent-2
-         18s  late L2 success              -> ! result does not come too late
+         18s  late L2 success              -> ! the result is not stale
          18s  late L1 failure user
          18s  show stale job-1             -> 2 #1 failure
          19s  complete L2 success
-         19s  late L2 success              -> ! result does not come too late
-         19s  late L9 success              -> ! job is not known
+         19s  late L2 success              -> ! the result is not stale
+         19s  late L9 success              -> ! job not found
          20s  retire run-1
          20s  show stale job-1             -> none",
     );
@@ -148,12 +148,12 @@ fn a_report_that_is_said_again_after_its_job_was_retried_does_not_come_late() {
          0s   admit R1 a(retry=1)
          0s   assign job-1 agent-1
          1s   complete L1 failure user     -> dispatch
-         1s   late L1 failure user         -> ! result does not come too late
+         1s   late L1 failure user         -> ! the result is not stale
          2s   assign job-1 agent-1
-         2s   late L1 failure user         -> ! result does not come too late
+         2s   late L1 failure user         -> ! the result is not stale
          3s   complete L2 failure user     -> run-1 is failure
          4s   retry run-1 Q1               -> plan run-1 r1, dispatch
-         4s   late L2 failure user         -> ! result does not come too late
+         4s   late L2 failure user         -> ! the result is not stale
          4s   show stale job-1             -> none",
     );
 }

@@ -41,7 +41,7 @@ fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returne
         "1m  admit P1 ship(to=production,digest=a) trust=trusted by=ci
          1m  cancel run-4 C1
          1m  admit P2 ship(to=production,digest=b) trust=trusted by=ci
-         1m  show wait job-5 agent-1  -> request-2 for `production`: it has not been live in `staging`
+         1m  show wait job-5 agent-1  -> request-2 to deploy to `production`: the release has not been live in `staging`
          2m  admit S1 ship(to=staging,digest=b) trust=trusted by=ci
          2m  assign job-6 agent-1
          2m  complete L4 success
@@ -57,7 +57,7 @@ fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returne
          30m complete L6 success
          30m show live staging        -> b c(returned) b
          25h admit P3 ship(to=production,digest=c) trust=trusted by=ci
-         25h show wait job-9 agent-1  -> request-6 for `production`: it was returned in `staging`",
+         25h show wait job-9 agent-1  -> request-6 to deploy to `production`: the release was rolled back in `staging`",
     );
 }
 
@@ -66,7 +66,7 @@ fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
     released().tell(&format!(
         "{}
          2s admit R5 ship(to=staging,rolls,digest=b) trust=trusted by=ci
-         2s show wait job-5 agent-1  -> request-1 of run-4 deploys to `staging` first
+         2s show wait job-5 agent-1  -> request-1 of run-4 is deploying to `staging` first
          3s admit R6 ship(to=staging,rolls,digest=c) trust=trusted by=ci
          3s show job-5               -> cancelled cancelled
          3s show queue               ->
@@ -90,7 +90,7 @@ fn the_next_attempt_takes_a_rollout_up_and_the_lost_one_is_not_heard() {
          9s expire L4
          9s show queue            -> job-4 job-5
          9s assign job-4 agent-1
-         9s phase L4 4 live       -> ! lease is not held under this epoch
+         9s phase L4 4 live       -> ! the agent no longer holds the job's lease
          9s phase L5 0 observing
          9s show live staging     -> [a watching]
          9s phase L5 1 live
@@ -114,7 +114,7 @@ fn where_a_rollout_is_stuck_nothing_starts_but_the_way_back() {
     );
     released().tell(&format!(
         "{stuck}
-         4s settle 2 old by=ada      -> ! in `staging` that takes the right `run`
+         4s settle 2 old by=ada      -> ! this requires the `run` permission in environment `staging`
          4s settle 2 old by=ci       -> dispatch
          4s show live staging        -> a [b returned]"
     ));
@@ -130,7 +130,7 @@ fn a_rollback_goes_only_to_what_was_live_and_not_past_a_release_without_return()
     let mut stage = released();
     stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b,one-way")));
     for (at, word, why) in
-        [(6, "c", "was not live in `staging`"), (7, "a", "came with `returns: false`")]
+        [(6, "c", "was never live in `staging`"), (7, "a", "was deployed with `returns: false`")]
     {
         stage.tell(&format!(
             "3s admit R{at} ship(to=staging,rolls,digest={word},back=ci) trust=trusted by=ci"
@@ -142,7 +142,7 @@ fn a_rollback_goes_only_to_what_was_live_and_not_past_a_release_without_return()
     stage.tell(
         "4s admit R8 ship(to=staging,rolls,digest=c) trust=trusted by=ci
          4s assign job-8 agent-1
-         4s phase L6 0 observing one-way  -> ! approvers have to see `returns: false`: write it as it is, in a step of the job itself",
+         4s phase L6 0 observing one-way  -> ! `returns: false` must be visible to approvers; write it literally, in a step of the job rather than in an action",
     );
 }
 
@@ -158,7 +158,7 @@ fn a_release_outlives_its_run_and_old_ones_go_unless_they_were_live() {
          2160h admit F1 test trust=foreign
          2160h agent A2 on=foreign/self-hosted
          2160h assign job-6 agent-2
-         2160h made L6 app e  -> ! the runs of strangers, and of a forge's own CI, make no releases",
+         2160h made L6 app e  -> ! untrusted runs and self-hosted runner jobs cannot create releases",
         live("1s", 4, "digest=a")
     ));
     let kept = stage.state.all_releases().map(|it| &it.definition.digest[7..8]);
@@ -186,7 +186,7 @@ fn a_rollback_is_no_way_around_refs_and_no_name_stands_for_another_release() {
          4s show job-6           -> failure config
          5s admit R7 test trust=own
          5s assign job-7 agent-1
-         5s made L6 release-1 x  -> ! `release-1` is how the farm numbers releases: choose another name",
+         5s made L6 release-1 x  -> ! `release-1` looks like a release id (`release-N`); choose another name",
         live("1s", 4, "digest=a"), live("2s", 5, "digest=b"),
     ));
 }
@@ -239,7 +239,7 @@ fn nor_by_a_run_that_was_on_its_way_then() {
          4s assign job-7 agent-1
          4s complete L6 success
          5s extend run-6 ship(to=staging,rolls,digest=b,order=ci) r=2
-         5s show why job-8  -> its release was rolled back there since its run began: `stead retry` asks anew
+         5s show why job-8  -> the release was rolled back in this environment after the run started; run `stead retry` to deploy it again
          6s force run-6 C2
          7s retry run-6 T2
          7s show queue      -> job-6 job-8",
@@ -265,7 +265,7 @@ fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
          2s show live staging  -> [a stuck]
          2s show job-5         -> cancelled cancelled
          3s environment staging approvals=1 of=ada
-         3s remove-project p   -> ! environment `staging` has approvers, who have to agree first: `stead environment remove staging --project p`",
+         3s remove-project p   -> ! the approvers of environment `staging` must approve its removal first; request that with `stead environment remove staging --project p`",
         roll("1s", 4, "digest=a", "checking"),
     ));
 }
@@ -279,7 +279,7 @@ fn nor_does_a_run_that_was_open_then_deploy_later_unless_it_is_retried() {
          2s restore
          2s show job-5         -> cancelled cancelled
          3s extend run-4 ship(to=staging,digest=b)
-         3s show why job-10000000006 -> the farm was restored: settle what is stuck, then `stead retry` asks anew
+         3s show why job-10000000006 -> the farm was restored from a backup; resolve any stuck rollout, then run `stead retry` to request the deployment again
          4s force run-4 C1
          5s retry run-4 T1
          5s show queue         -> job-4 job-10000000006",
@@ -306,7 +306,7 @@ fn a_trusted_run_that_deploys_what_is_live_makes_no_stay_longer() {
     released().tell(&format!(
         "{} \n {} \n {}
          2h admit P1 ship(to=production,digest=a) trust=trusted by=ci
-         2h show wait job-7 agent-1  -> request-4 for `production`: it has not been live in `staging` for 10m00s",
+         2h show wait job-7 agent-1  -> request-4 to deploy to `production`: the release has not yet been live in `staging` for 10m00s",
         live("1s", 4, "digest=a"),
         live("1m", 5, "digest=b").replace("trust=trusted", "trust=own"),
         live("2h", 6, "digest=b"),

@@ -9,7 +9,7 @@ fn a_run_goes_from_its_admission_to_its_end() {
          0s  show run-1                           -> open
          1s  assign job-1 agent-1                 -> offer L1 agent-1 job-1#1
          2s  complete L1 success                  -> run-1 is success
-         3s  complete L1 success                  -> ! lease is not held under this epoch
+         3s  complete L1 success                  -> ! the agent no longer holds the job's lease
          3s  show job-1                           -> success
          3s  show outstanding                     -> nothing",
     );
@@ -20,7 +20,7 @@ fn a_repeated_submission_has_one_effect() {
     check(
         "0s  admit R1 build               -> run-1, dispatch
          1s  admit R1 build               -> run-1 again
-         1s  admit R1 build body=other    -> ! request id was used with another body
+         1s  admit R1 build body=other    -> ! this request id was already used for a different request
          1s  admit R1 build by=you        -> run-2, dispatch
          1s  admit R1 build project=q     -> run-3, dispatch
          2s  show queue                   -> job-1 job-2 job-3
@@ -34,22 +34,22 @@ fn nothing_of_a_run_starts_before_it_is_sealed() {
         "0s  agent A1 slots=9
          0s  admit R1 open a b             -> run-1
          0s  show queue                    ->
-         0s  assign job-1 agent-1          -> not job-1: run is not sealed
-         1s  append run-1 at=1 c           -> ! chunk begins at job 1, the run has 2
+         0s  assign job-1 agent-1          -> not job-1: the run is still being submitted
+         1s  append run-1 at=1 c           -> ! the batch of jobs starts at job 1, but the run has 2 jobs
          1s  append run-1 at=2 c           -> nothing
-         1s  append run-1 at=2 c           -> ! chunk begins at job 2, the run has 3
-         1s  extend run-1 d                -> ! run is not sealed
+         1s  append run-1 at=2 c           -> ! the batch of jobs starts at job 2, but the run has 3 jobs
+         1s  extend run-1 d                -> ! the run is still being submitted
          2s  append run-1 at=3 d seal      -> dispatch
-         2s  append run-1 at=4 e           -> ! run is already sealed
+         2s  append run-1 at=4 e           -> ! the run's submission is already complete
          2s  show queue                    -> job-1 job-2 job-3 job-4
-         3s  append run-9 at=0 e           -> ! run is not known",
+         3s  append run-9 at=0 e           -> ! run not found",
     );
 }
 
 #[test]
 fn a_key_is_in_a_run_once() {
     check(
-        "0s  admit R1 a/0 a/0              -> ! job key `a` is in the run already
+        "0s  admit R1 a/0 a/0              -> ! the run already has a job with the key `a`
          0s  admit R1 a/0 a/1              -> run-1, dispatch
          0s  show queue                    -> job-1 job-2",
     );
@@ -65,10 +65,10 @@ fn the_end_of_a_needed_job_leaves_a_plan_due() {
          2s  show outstanding                     -> offer L2 agent-1 job-2#1, offer L3 agent-1 job-3#1, plan run-1 r0
          3s  complete L2 success                  -> nothing
          4s  extend run-1 r=0 seen=1 d more       -> plan run-1 r1, dispatch
-         4s  extend run-1 r=0 seen=1 d more       -> ! plan is of revision 0, the run is at 1
-         5s  extend run-1 r=1 seen=3              -> ! a limit is exceeded: number of ended jobs seen is 3, at most 2
+         4s  extend run-1 r=0 seen=1 d more       -> ! the plan is for revision 0 of the run, which is now at revision 1
+         5s  extend run-1 r=1 seen=3              -> ! the number of finished jobs is 3, but the limit is 2
          5s  extend run-1 r=1 seen=2 e            -> dispatch
-         5s  extend run-1 r=2 seen=2 f            -> ! every job of the run is planned already
+         5s  extend run-1 r=2 seen=2 f            -> ! every job of the run is already planned
          6s  assign job-4 agent-1 job-5 agent-1
          7s  complete L3 success
          7s  complete L4 success
@@ -117,7 +117,7 @@ fn an_empty_first_plan_is_followed_by_another_and_a_stuck_one_fails() {
 fn a_run_that_is_full_ends_with_the_reason() {
     let legs = (0..JOBS_PER_RUN_MAX - 1).map(|leg| format!("a/{leg}(skipped)"));
     let full = legs.collect::<Vec<_>>().join(" ");
-    let refused = "! a limit is exceeded: number of jobs in the run is 25, at most 24";
+    let refused = "! the number of jobs in the run is 25, but the limit is 24";
     let story = |end: &str| {
         format!(
             "0s  admit R1 more {full} b(skipped,needed)  -> run-1, plan run-1 r0
@@ -201,13 +201,13 @@ fn a_cancel_ends_queued_jobs_and_asks_leased_ones() {
          1s  cancel run-1 C1                 -> cancel L1 agent-1
          1s  cancel run-1 C1                 -> nothing
          1s  cancel run-1 C2                 -> nothing
-         1s  cancel run-1 C2 body=other      -> ! request id was used with another body
+         1s  cancel run-1 C2 body=other      -> ! this request id was already used for a different request
          1s  show outstanding                -> offer L1 agent-1 job-1#1, cancel L1 agent-1
          2s  show job-2                      -> cancelled cancelled
          3s  complete L1 cancelled cancelled -> run-1 is cancelled
          4s  cancel run-1 C1                 -> nothing
-         4s  cancel run-1 C3                 -> ! run has ended
-         4s  cancel run-2 C4                 -> ! run is not known",
+         4s  cancel run-1 C3                 -> ! the run has already finished
+         4s  cancel run-2 C4                 -> ! run not found",
     );
 }
 
@@ -219,7 +219,7 @@ fn a_cancel_makes_a_plan_that_knew_nothing_of_it_stale() {
          0s  assign job-1 agent-1
          1s  complete L1 success                    -> plan run-1 r0
          2s  cancel run-1 C1                        -> plan run-1 r1
-         3s  extend run-1 r=0 seen=1 b              -> ! plan is of revision 0, the run is at 1
+         3s  extend run-1 r=0 seen=1 b              -> ! the plan is for revision 0 of the run, which is now at revision 1
          3s  extend run-1 r=1 seen=1 b(skipped) always -> dispatch
          3s  show queue                             -> job-3
          4s  assign job-3 agent-1
@@ -256,7 +256,7 @@ fn a_cancelled_run_that_was_never_sealed_ends_at_once() {
     check(
         "0s  admit R1 open more a b        -> run-1
          1s  cancel run-1 C1               -> run-1 is cancelled
-         2s  append run-1 at=2 c seal      -> ! run has ended",
+         2s  append run-1 at=2 c seal      -> ! the run has already finished",
     );
 }
 

@@ -13,7 +13,7 @@ fn request_ids_expire_and_one_client_never_has_more_than_are_left() {
          0s  admit R6
          0s  admit R7
          1h  admit R8 a  -> run-8, dispatch
-         1h  admit R9  -> ! no room for more request ids: the farm has 8 of at most 16, 8 of them for you, and nobody may take more than is left: each is remembered for a day, try again later
+         1h  admit R9  -> ! too many request ids: the farm holds 8 of at most 16, of which 8 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later
          1h  admit R8 a  -> run-8 again
          1h  cancel run-8 C1  -> run-8 is cancelled
          1h  admit R9 by=you  -> run-9, run-9 is success
@@ -29,7 +29,7 @@ fn who_has_more_request_ids_than_are_left_is_served_once_they_expire() {
         stage.tell(&format!("0s admit R{id}{by} -> run-{id}, run-{id} is success"));
     }
     stage.tell(
-        "23h admit R13 -> ! no room for more request ids: the farm has 12 of at most 16, 8 of them for you, and nobody may take more than is left: each is remembered for a day, try again later
+        "23h admit R13 -> ! too many request ids: the farm holds 12 of at most 16, of which 8 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later
          24h admit R13 -> run-13, run-13 is success",
     );
 }
@@ -40,7 +40,7 @@ fn in_a_group_with_older_replicas_who_comes_first_takes_all_request_ids() {
     for id in 1..=16 {
         stage.tell(&format!("0s admit R{id} -> run-{id}, run-{id} is success"));
     }
-    stage.tell("0s admit R1 by=you -> ! no room for more request ids: the farm has 16 of at most 16, 0 of them for you, and nobody may take more than is left: each is remembered for a day, try again later");
+    stage.tell("0s admit R1 by=you -> ! too many request ids: the farm holds 16 of at most 16, of which 0 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_client_with_endless_work_leaves_room_for_that_of_others() {
         "0s  admit R1 {many}
          0s  admit R2 {many}
          0s  admit R3 {many}
-         0s  admit R4 a         -> ! no room for more jobs and artifacts: the farm has 72 of at most 108, 72 of them for you, and nobody may take more than is left: cancel runs, or try again when some have ended
+         0s  admit R4 a         -> ! too many jobs and artifacts: the farm holds 72 of at most 108, of which 72 are yours, and one client cannot hold more than remain free; cancel some runs, or try again when some have finished
          0s  admit R4 {many} by=you      -> run-4, dispatch
          1s  cancel run-1 C1    -> run-1 is cancelled, dispatch
          1s  cancel run-2 C2    -> run-2 is cancelled, dispatch
@@ -86,7 +86,7 @@ fn who_is_alone_gets_half_of_the_room_though_ended_runs_are_kept() {
             stage.tell(&format!("{id}m retire {run}"));
         }
     }
-    stage.tell("7m admit R7 a -> ! no room for more jobs and artifacts: the farm has 72 of at most 108, 72 of them for you, and nobody may take more than is left: cancel runs, or try again when some have ended");
+    stage.tell("7m admit R7 a -> ! too many jobs and artifacts: the farm holds 72 of at most 108, of which 72 are yours, and one client cannot hold more than remain free; cancel some runs, or try again when some have finished");
 }
 
 #[test]

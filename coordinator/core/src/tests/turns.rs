@@ -12,7 +12,7 @@ fn a_leg_waits_for_the_one_before_it_whatever_that_waits_for() {
         "0s environment dev
          {}
          2s admit R5 ship/0(to=staging,digest=b,max=1) ship/1(to=dev,digest=b,max=1) {BY_CI} group=g
-         2s show wait job-6 agent-1  -> request-3 for `dev`: `ship/0` comes first, by `max-parallel`
+         2s show wait job-6 agent-1  -> request-3 to deploy to `dev`: matrix job `ship/0` deploys first because of `max-parallel`
          3s phase L4 2 live
          3s complete L4 success
          3s assign job-5 agent-1
@@ -43,7 +43,7 @@ fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_r
          {}
          3s complete L4 success
          3s extend run-4 seen=1 ship(to=staging,digest=b,order=ci)
-         3s show why job-6  -> a newer release is live there, by request-1: `stead promote` asks for an older one
+         3s show why job-6  -> a newer release is already live (request-1); use `stead promote` to deploy an older one
          4s admit R6 ship(to=staging,digest=b,order=ci) {BY_CI}
          4s show queue      -> job-7",
         live("2s", 5, "digest=c,order=ci"),
@@ -209,7 +209,7 @@ fn where_all_stay_in_line_none_passes_one_that_asks() {
              1s admit R1 ship(to=production{of_job}) {BY_CI} {of_run}
              2s admit R2 ship(to=production{of_job}) {BY_CI} {of_run}
              3s approve 2 by=ada
-             3s show wait job-2 agent-1  -> request-2 for `production`: request-1 comes first, in concurrency group `g`
+             3s show wait job-2 agent-1  -> request-2 to deploy to `production`: request-1 is ahead in concurrency group `g`
              4s approve 1 by=ada
              4s show queue               -> job-1
              4s assign job-1 agent-1
@@ -226,12 +226,12 @@ fn where_all_stay_in_line_none_passes_one_that_waits_at_a_gate_which_it_has_not(
          1s admit R1 try(to=canary,needed) more {BY_CI} group=g queues
          2s admit R2 ship(to=production,group=j,queues) {BY_CI} group=g queues
          3s approve 2 by=ada
-         3s show wait job-2 agent-1  -> request-2 for `production`: request-1 comes first, in concurrency group `g`
+         3s show wait job-2 agent-1  -> request-2 to deploy to `production`: request-1 is ahead in concurrency group `g`
          4s approve 1 by=ada
          4s assign job-1 agent-1
          5s complete L1 success
          5s extend run-1 seen=1 ship(to=production,group=j,queues)
-         5s show wait job-2 agent-1  -> request-2 for `production`: request-3 comes first, in concurrency group `j`
+         5s show wait job-2 agent-1  -> request-2 to deploy to `production`: request-3 is ahead in concurrency group `j`
          6s approve 3 by=ada
          6s show queue               -> job-3
          6s assign job-3 agent-1
@@ -268,7 +268,7 @@ fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
          2h assign job-1 agent-1
          2h complete L2 success
          2h extend run-1 seen=1 ship(to=production) other(to=production)
-         2h show why job-3  -> run-2, later in its concurrency group, has deployed there: `stead retry` asks anew
+         2h show why job-3  -> run-2, a later run in the same concurrency group, has already deployed to this environment; run `stead retry` to deploy anyway
          2h show queue      -> job-4"
     ));
 }

@@ -12,7 +12,7 @@ const TWO_ATTEMPTS: &str = "
     0s    admit R1 a
     10s   assign job-1 agent-1
     25s   expire L1
-    26s   complete L1 success  -> ! lease is not held under this epoch
+    26s   complete L1 success  -> ! the agent no longer holds the job's lease
     30s   assign job-1 agent-2
     800h  complete L2 success";
 

@@ -21,7 +21,7 @@ fn a_rollback_that_is_finished_by_hand_is_one_and_a_retry_is_none() {
     two_live().tell(&format!(
         "{stuck}
          4s retry run-6 T1
-         4s show why job-6  -> a retry is no rollback: say `stead rollback staging --to app@sha256:aaaaaaaa`"
+         4s show why job-6  -> a rollback cannot be retried; run `stead rollback staging --to app@sha256:aaaaaaaa`"
     ));
 }
 
@@ -114,7 +114,7 @@ fn a_retry_for_another_job_undoes_no_rollback() {
          3s complete L7 success
          4s retry run-5 T1 ship
          4s extend run-5 r=1 ship(to=staging,digest=b)
-         4s show why job-8  -> its release was rolled back there since its run began: `stead promote` asks anew",
+         4s show why job-8  -> the release was rolled back in this environment after the run started; run `stead promote` to deploy it again",
         live("1s", 4, "digest=a"),
     ));
 }

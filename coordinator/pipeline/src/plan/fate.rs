@@ -3,7 +3,9 @@
 use super::{PlannedJob, Verdict};
 
 /// Of one of which no leg is wanted.
-pub(super) const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
+pub(super) const NO_LEG: &str = "no matrix combination has the values given with `--matrix`";
+/// [`NO_LEG`] as release 0.2.0 stored it.
+const NO_LEG_STORED: &str = "no leg of its matrix has the values that were asked for";
 /// Of those that a person's machine leaves out.
 pub(super) const DEPLOYS_TO: &str = "it deploys to";
 pub(super) const RUNS_ON: &str = "it runs on";
@@ -84,7 +86,8 @@ impl<'a> Fate<'a> {
 
     /// Why it is left out, unless for another job.
     pub(super) fn own_reason(&self) -> Option<&'a str> {
-        self.skipped
-            .filter(|why| [NO_LEG, RUNS_ON, DEPLOYS_TO].iter().any(|it| why.starts_with(it)))
+        self.skipped.filter(|why| {
+            [NO_LEG, NO_LEG_STORED, RUNS_ON, DEPLOYS_TO].iter().any(|it| why.starts_with(it))
+        })
     }
 }

@@ -193,7 +193,7 @@ pub(super) fn origin(it: &v1::CachedStep) -> Html {
     let word = kind_word(it.kind());
     html! {
         @if it.kind() == Kind::Ran {
-            "Cache miss: " (message(either(&it.why, "no earlier execution of this step was found")))
+            (message(either(&it.why, "cache miss: no earlier execution of this step was found")))
         } @else {
             strong.(word) { (kind_label(it.kind())) }
             @if it.run_id > 0 { @if it.kind() == Kind::Shared { " in " } @else { " from " } a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }

@@ -105,9 +105,7 @@ pub fn job_line(job: &v1::Job) -> String {
             let _ = write!(line, " executed, {} cached", job.steps_cached);
         }
     }
-    if conclusion != Some(Conclusion::Success)
-        && !matches!(&*job.message, "" | "cancelled" | "the job was cancelled" | "it was cancelled")
-    {
+    if conclusion != Some(Conclusion::Success) && !steading_core::names_no_cause(&job.message) {
         let _ = write!(line, ": {}", clean(&job.message));
     }
     line
