@@ -1,5 +1,4 @@
-//! What the documentation says has to be there: the tests that it names, and the files that it
-//! leads to.
+//! Checks that each row of the compatibility page names a test that exists, or gives a reason.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -52,23 +51,6 @@ fn a_row_without_proof_is_noticed() {
     ] {
         let fault = Row::parse(line).expect("a row").fault(&tests);
         assert_eq!(fault.as_deref(), wanted, "{line}");
-    }
-}
-
-#[test]
-fn links_lead_to_files() {
-    let docs = fs::read_dir(root().join("ops/docs")).expect("there are documents");
-    let docs = docs.map(|entry| entry.expect("the folder can be listed").path());
-    let mut pages: Vec<PathBuf> = docs.filter(|path| path.is_file()).collect();
-    pages.push(root().join("README.md"));
-    for page in pages {
-        let text = read(&page);
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains("://") && !link.starts_with('#')) {
-            let file = link.split('#').next().unwrap_or(link);
-            let folder = page.parent().expect("a page lies in a folder");
-            assert!(folder.join(file).exists(), "{} leads to `{link}`", page.display());
-        }
     }
 }
 

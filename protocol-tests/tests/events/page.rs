@@ -1,4 +1,4 @@
-//! The page in a real browser. `STEADING_WRITE=1` writes its pictures into `ops/docs/page`.
+//! The page in a real browser. `STEADING_WRITE=1` writes its pictures into `ops/docs/images`.
 //! `STEADING_LOG_MB=100` makes the log so long, and holds the click to its 200 ms: for an idle machine.
 
 use std::path::Path;
@@ -193,7 +193,7 @@ pub(super) fn check(browser: &mut Browser, name: &str, headings: &[&str]) {
 fn picture(browser: &mut Browser, name: &str) {
     if std::env::var_os("STEADING_WRITE").is_some() {
         browser.picture(
-            &Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../ops/docs/page/{name}.png")),
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../ops/docs/images/{name}.png")),
         );
     }
 }

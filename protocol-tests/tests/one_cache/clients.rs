@@ -2,7 +2,7 @@
 //! one, and says how many of them the tool itself counts as hits.
 //!
 //! They are looked for in the folders of `STEADING_CLIENTS`, as in PATH. `--nocapture` prints a row of the table in
-//! `ops/docs/tools.md` for each.
+//! `ops/docs/build-tools.md` for each.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
