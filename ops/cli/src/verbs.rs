@@ -7,6 +7,8 @@ mod starts;
 
 use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
+#[cfg(test)]
+pub use help::GROUPS;
 pub(crate) use help::examples;
 pub use slips::explained;
 

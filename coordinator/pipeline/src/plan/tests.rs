@@ -155,15 +155,15 @@ jobs:
   c: {runs-on: '${{ fromJSON(''[]'') }}', steps: [{run: c}]}
 ",
         " -> fail a (ci.yml:3:23: `if`: fromJSON: expected JSON, found an empty string), \
-            fail c (ci.yml:5:16: `runs-on` comes to no label), skip b; complete",
+            fail c (ci.yml:5:16: `runs-on` evaluates to no labels), skip b; complete",
     );
     check(
         "on: push\njobs:\n  a: {runs-on: [x, '${{ vars.HOST }}'], steps: [{run: a}]}\n",
-        " -> fail a (ci.yml:3:20: `runs-on`: `${{ vars.HOST }}` comes to an empty label); complete",
+        " -> fail a (ci.yml:3:20: `runs-on`: `${{ vars.HOST }}` evaluates to an empty label); complete",
     );
     check(
         "on: push\njobs:\n  a: {runs-on: {group: '${{ vars.G }}'}, steps: [{run: a}]}\n",
-        " -> fail a (ci.yml:3:24: `runs-on`: `${{ vars.G }}` comes to an empty label); complete",
+        " -> fail a (ci.yml:3:24: `runs-on`: `${{ vars.G }}` evaluates to an empty label); complete",
     );
 }
 

@@ -15,7 +15,7 @@ macro_rules! examples {
 pub(crate) use examples;
 
 /// Every command, under the task that it belongs to.
-pub(super) const GROUPS: [(&str, &[&str]); 9] = [
+pub const GROUPS: [(&str, &[&str]); 9] = [
     ("Run workflows on this machine", &["run", "lint", "expr", "doctor"]),
     ("Run workflows on a farm", &["login", "submit", "dispatch", "cancel", "retry", "door"]),
     (
