@@ -1,4 +1,4 @@
-# A farm on GKE, in a project of its own: see ../README.md. For Terraform and for OpenTofu.
+# Creates a farm on GKE in a dedicated project; see ../docs/gke.md. Works with Terraform and OpenTofu.
 #
 # One farm a project, which is why names are fixed: Workload Identity takes the account `steading` of the
 # namespace `steading` for the same one in all clusters of a project.

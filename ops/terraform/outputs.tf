@@ -3,12 +3,12 @@ locals {
 }
 
 output "registry" {
-  description = "For ../images/push."
+  description = "Image registry to pass to ../images/push."
   value       = local.registry
 }
 
 output "credentials" {
-  description = "The commands that let kubectl into the cluster, and Docker into the registry."
+  description = "Shell commands that authenticate kubectl to the cluster and Docker to the registry."
   value       = <<-END
     gcloud container clusters get-credentials ${google_container_cluster.this.name} --project ${var.project} --location ${var.region} --dns-endpoint
     gcloud auth configure-docker --quiet ${var.region}-docker.pkg.dev
@@ -16,7 +16,7 @@ output "credentials" {
 }
 
 output "kustomization" {
-  description = "The farm's manifests with this project's names, as `kustomization.yaml` in this folder."
+  description = "Kustomization that installs the farm in this project. Save it as `kustomization.yaml` in this directory."
   value = templatefile("${path.module}/kustomization.yaml.tftpl", {
     coordinators = var.coordinators
     registry     = local.registry
@@ -26,11 +26,11 @@ output "kustomization" {
 }
 
 output "coordinator" {
-  description = "For `stead login --coordinator`, from the farm's network and those that are connected to it."
+  description = "Address to pass to `stead login --coordinator`. Reachable only from the farm's network and networks connected to it."
   value       = "https://${google_compute_address.coordinators.address}:7000"
 }
 
 output "network" {
-  description = "To connect yours to."
+  description = "Self link of the farm's VPC network, for peering or a VPN."
   value       = google_compute_network.this.self_link
 }

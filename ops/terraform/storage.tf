@@ -1,6 +1,7 @@
 locals {
   buckets = {
-    # Sources, results, logs and the cache. Nothing expires: ARCHITECTURE.md, "What is not collected".
+    # Sources, results, logs and the cache. No lifecycle rule deletes by age, because old blobs can still be in use.
+    # The leader's garbage collector deletes unused blobs.
     blobs = { name = "${var.project}-steading", restorable_days = 7 }
     # The leader deletes old ones.
     backups = { name = "${var.project}-steading-backups", restorable_days = 30 }

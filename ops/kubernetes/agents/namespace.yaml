@@ -6,7 +6,8 @@ metadata:
     # Root in a user namespace of the pod's own, which has to mount what jobs see.
     pod-security.kubernetes.io/enforce: privileged
 ---
-# What jobs reach: the coordinators, the caches of other agents (with a certificate), DNS, the internet, and no private address but those; so no metadata server either.
+# Jobs can reach coordinators, other agents' caches, DNS and the internet. All other private addresses are blocked,
+# including the metadata server. Add an egress rule if your Git server or registry has a private address.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -28,7 +28,7 @@ kind: StatefulSet
 metadata:
   name: steading
 spec:
-  # To have fewer, say `stead cluster remove` first: one that is merely gone counts for the majority.
+  # Before you reduce this, run `stead cluster remove`: a deleted pod still counts toward the quorum.
   replicas: 3
   serviceName: steading
   # They need each other to start.
@@ -108,7 +108,7 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # Half of it is for blobs; a small one fills up, and is slow besides.
+        # The local blob cache uses up to 50 GiB of this volume. Smaller volumes fill up and are often slower.
         resources: {requests: {storage: 100Gi}}
 ---
 # Whom the object store lets in, and who makes the pods of agents.

@@ -1,4 +1,4 @@
-# Three coordinators, for any cluster. Where their blobs are, and which image they run, an overlay says: see ../example.
+# Three coordinators, for any cluster. Set the image and the object store in an overlay, as ../example does.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: steading

@@ -1,4 +1,5 @@
-# What differs from cluster to cluster. Put your own names here; a copy has to stay beside `base`.
+# Set `newName` to your coordinator image and `object_store` to your bucket. If you copy this directory, keep the
+# copy next to `base`. See ../../docs/getting-started-kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

@@ -25,7 +25,7 @@
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: BACKUP_STORE, valueFrom: {configMapKeyRef: {name: steading, key: backup_store}}}
-# The public half, which is no secret. Until the ConfigMap has it, no pod starts.
+# The public recovery key, which is not a secret. No pod starts until the ConfigMap contains `recovery.pem`.
 - op: add
   path: /spec/template/spec/containers/0/args/-
   value: --recovery-key-file=/etc/steading/recovery.pem

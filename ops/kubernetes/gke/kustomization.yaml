@@ -1,4 +1,5 @@
-# Coordinators on the cluster of ../../terraform, whose output `kustomization` adds its names, and `agents`.
+# Coordinators for the cluster that ../../terraform creates. Do not apply this directly: the Terraform output
+# `kustomization` adds the images, the buckets and the pools in `agents`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base, load-balancer.yaml, network-policy.yaml, monitoring.yaml]

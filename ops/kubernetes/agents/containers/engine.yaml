@@ -26,7 +26,7 @@ template:
           failureThreshold: 90
         resources:
           requests: {cpu: 100m, memory: 256Mi}
-          # The containers of jobs count here, and use what the agent has asked for: say as much as it does.
+          # Job containers count toward this limit. Set it to the agent container's memory request.
           limits: {memory: 11Gi}
         securityContext:
           privileged: true

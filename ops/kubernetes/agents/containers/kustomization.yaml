@@ -1,5 +1,5 @@
-# Docker's engine beside each agent of a pool: `components: [../../agents/containers]`. Every job there can then be root in
-# its pod, where the agent's key and the join token are: see ../../../docs/pools.md.
+# Adds a Docker engine to each agent pod. Enable it with `components: [../../agents/containers]`. Every job can then
+# become root in its pod and read the agent's key and the join token. See ../../../docs/pools.md for limitations.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,5 +1,5 @@
-# The leader makes pods of this as jobs want them. It tells each agent its name, pool, slots and labels, what the pod
-# has of processors, memory and disk, and how long it lasts after TERM: see ../../../docs/pools.md.
+# The leader creates agent pods from this template when jobs are waiting. Edit the `steading.dev/` annotations and
+# `resources` to fit your nodes. The leader derives the agent's name, slots and limits: see ../../../docs/pools.md.
 apiVersion: v1
 kind: PodTemplate
 metadata:
@@ -23,7 +23,7 @@ template:
     hostUsers: false
     # An agent that crashed comes back with its key and its store, and reads the token anew.
     restartPolicy: OnFailure
-    # Jobs may end when a node is upgraded. On spot machines say what pods really get there.
+    # Lets jobs finish during a node upgrade. For spot nodes, set this to the time that pods get on preemption.
     terminationGracePeriodSeconds: 3600
     containers:
       - name: agent
@@ -52,8 +52,8 @@ template:
           httpGet: {path: /readyz, port: metrics}
           periodSeconds: 5
           timeoutSeconds: 5
-        # One pod a node: of an n2-standard-4 there are 3920m, 12.9 GiB and 43.8 GiB of disk to be had. GKE's own
-        # pods take some 500m of each node, and `../containers` 100m.
+        # Set these to fit your nodes. The defaults put one pod on an n2-standard-4, which has 3920m CPU, 12.9 GiB of
+        # memory and 43.8 GiB of disk allocatable. GKE's own pods use about 500m, and `../containers` uses 100m.
         resources:
           requests: {cpu: 3200m, memory: 11Gi, ephemeral-storage: 40Gi}
           limits: {memory: 11Gi, ephemeral-storage: 40Gi}

@@ -3,7 +3,7 @@ kind: PodTemplate
 metadata:
   name: reports
   annotations:
-    # As the node pool.
+    # Keep `min` and `max` equal to `machines.reports` in the Terraform variables.
     steading.dev/min: '2'
     steading.dev/max: '10'
     steading.dev/slots: '8'

@@ -4,7 +4,7 @@ metadata:
   name: agents
   namespace: steading-agents
   annotations:
-    # As the node pool.
+    # Keep `min` and `max` equal to `machines.agents` in the Terraform variables.
     steading.dev/min: '3'
     steading.dev/max: '50'
     steading.dev/spot: 'true'
