@@ -1,4 +1,4 @@
-# Each alert is heard when something is wrong, and falls silent: `promtool test rules ops/monitoring/alerts.test.yml`.
+# Checks that each alert fires and then resolves. Run `promtool test rules ops/monitoring/alerts.test.yml`.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -6,7 +6,7 @@ tests:
     input_series:
       - {series: 'steading_pool_pending_seconds{pool="agents"}', values: '0+60x14 0+60x4 0x10'}
       - {series: 'steading_pool_pods{pool="agents",state="starting"}', values: '1x19 0x10'}
-      # It grows all the time, and each pod comes in time.
+      # This pool scales up constantly, but every pod starts in time, so no alert fires.
       - {series: 'steading_pool_pending_seconds{pool="reports"}', values: '90x30'}
       - {series: 'steading_pool_pods{pool="reports",state="starting"}', values: '5x30'}
       - {series: 'steading_pools_failing', values: '1x14 0x15'}
@@ -18,37 +18,37 @@ tests:
         alertname: SteadingBridgeHasAProblem
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'Jobs of a forge may get no runners, now or within a week', runbook: ops/runbooks/bridge.md}
+            exp_annotations: {summary: 'A runner bridge is failing, or its runner version is about to expire', runbook: ops/runbooks/bridge.md}
       - {eval_time: 20m, alertname: SteadingBridgeHasAProblem}
       - eval_time: 12m
         alertname: SteadingRepositoryHasAProblem
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'Pushes to a repository get no checks', runbook: ops/runbooks/checks.md}
+            exp_annotations: {summary: 'Pushes to a repository are not getting commit statuses', runbook: ops/runbooks/checks.md}
       - {eval_time: 20m, alertname: SteadingRepositoryHasAProblem}
       - eval_time: 1m
         alertname: SteadingRolloutIsStuck
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 'A rollout could not go back, and waits for a person', runbook: ops/runbooks/rollout.md}
+            exp_annotations: {summary: 'A rollout is stuck and must be resolved manually', runbook: ops/runbooks/rollout.md}
       - {eval_time: 20m, alertname: SteadingRolloutIsStuck}
       - {eval_time: 9m, alertname: SteadingPodsArePending}
       - eval_time: 11m
         alertname: SteadingPodsArePending
         exp_alerts:
           - exp_labels: {severity: warning, pool: agents}
-            exp_annotations: {summary: 'A pod of pool agents has had no agent for 11m 0s', runbook: ops/runbooks/pools.md}
+            exp_annotations: {summary: 'A pod in pool agents has not started an agent after 11m 0s', runbook: ops/runbooks/pools.md}
       - eval_time: 17m
         alertname: SteadingPodsArePending
         exp_alerts:
           - exp_labels: {severity: warning, pool: agents}
-            exp_annotations: {summary: 'A pod of pool agents has had no agent for 14m 0s', runbook: ops/runbooks/pools.md}
+            exp_annotations: {summary: 'A pod in pool agents has not started an agent after 14m 0s', runbook: ops/runbooks/pools.md}
       - {eval_time: 21m, alertname: SteadingPodsArePending}
       - eval_time: 12m
         alertname: SteadingPoolsFail
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'The leader cannot keep the pools as they should be', runbook: ops/runbooks/pools.md}
+            exp_annotations: {summary: 'The leader cannot autoscale the pools', runbook: ops/runbooks/pools.md}
       - {eval_time: 20m, alertname: SteadingPoolsFail}
   - interval: 1m
     input_series:
@@ -59,7 +59,7 @@ tests:
         alertname: SteadingHasNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 'No coordinator leads: nothing new starts', runbook: ops/runbooks/no-leader.md}
+            exp_annotations: {summary: 'The cluster has no leader, so no new runs or jobs can start', runbook: ops/runbooks/no-leader.md}
       - {eval_time: 10m, alertname: SteadingHasNoLeader}
   - interval: 1m
     input_series:
@@ -69,7 +69,7 @@ tests:
         alertname: SteadingVoterIsMissing
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: '1 of the coordinators do not answer', runbook: ops/runbooks/voter-missing.md}
+            exp_annotations: {summary: 'Coordinators not responding to the leader: 1', runbook: ops/runbooks/voter-missing.md}
       - {eval_time: 15m, alertname: SteadingVoterIsMissing}
   - interval: 1m
     input_series:
@@ -82,7 +82,7 @@ tests:
         alertname: SteadingDiskIsSlow
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: 'The disk of a takes 995ms to keep what is written', runbook: ops/runbooks/slow-disk.md}
+            exp_annotations: {summary: 'Disk syncs on coordinator a take 995ms (99th percentile)', runbook: ops/runbooks/slow-disk.md}
       - {eval_time: 40m, alertname: SteadingDiskIsSlow}
   - interval: 1m
     input_series:
@@ -92,7 +92,7 @@ tests:
         alertname: SteadingDiskIsFull
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: 'a has little room left, and takes no runs', runbook: ops/runbooks/full-disk.md}
+            exp_annotations: {summary: 'The disk of coordinator a is nearly full or not writable', runbook: ops/runbooks/full-disk.md}
       - {eval_time: 15m, alertname: SteadingDiskIsFull}
   - interval: 1m
     input_series:
@@ -104,7 +104,7 @@ tests:
         alertname: SteadingQueueStands
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'A job waits for 11m 40s, though agents are idle', runbook: ops/runbooks/queue.md}
+            exp_annotations: {summary: 'A job has been queued for 11m 40s although slots are free', runbook: ops/runbooks/queue.md}
       - {eval_time: 15m, alertname: SteadingQueueStands}
   - interval: 1m
     input_series:
@@ -116,9 +116,9 @@ tests:
         alertname: SteadingHasNoAgents
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: '2 jobs wait, and no agent is connected', runbook: ops/runbooks/queue.md}
+            exp_annotations: {summary: 'No agent is connected; jobs queued: 2', runbook: ops/runbooks/queue.md}
       - {eval_time: 15m, alertname: SteadingHasNoAgents}
-      # Only strangers' jobs wait then.
+      # At this point only untrusted jobs are queued, and they do not count toward the queue age.
       - {eval_time: 29m, alertname: SteadingHasNoAgents}
   - interval: 1m
     input_series:
@@ -128,7 +128,7 @@ tests:
         alertname: SteadingAgentTakesNoJobs
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: 'a takes no jobs', runbook: ops/runbooks/agent.md}
+            exp_annotations: {summary: 'Agent a is not accepting jobs', runbook: ops/runbooks/agent.md}
       - {eval_time: 20m, alertname: SteadingAgentTakesNoJobs}
   - interval: 1m
     input_series:
@@ -138,7 +138,7 @@ tests:
         alertname: SteadingMachinesAreTakenAway
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: '30 attempts lost their machines within an hour', runbook: ops/runbooks/preemptions.md}
+            exp_annotations: {summary: '30 job attempts were preempted in the last hour', runbook: ops/runbooks/preemptions.md}
       - {eval_time: 1700m, alertname: SteadingMachinesAreTakenAway}
   - interval: 1m
     input_series:
@@ -148,7 +148,7 @@ tests:
         alertname: SteadingCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: 'The certificate of a was not renewed', runbook: ops/runbooks/certificate.md}
+            exp_annotations: {summary: 'The certificate of a was not renewed and will expire soon', runbook: ops/runbooks/certificate.md}
       - {eval_time: 100m, alertname: SteadingCertificateEnds}
   - interval: 1m
     input_series:
@@ -158,7 +158,7 @@ tests:
         alertname: SteadingTimeStandsStill
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'The time of the farm is ahead of its clocks, and stands still', runbook: ops/runbooks/certificate.md}
+            exp_annotations: {summary: 'Time on the farm is frozen until the clocks catch up', runbook: ops/runbooks/certificate.md}
       - {eval_time: 16m, alertname: SteadingTimeStandsStill}
   - interval: 1m
     input_series:
@@ -168,7 +168,7 @@ tests:
         alertname: SteadingCoordinatorIsNotReady
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: 'a takes no requests', runbook: ops/runbooks/not-ready.md}
+            exp_annotations: {summary: 'Coordinator a is not ready', runbook: ops/runbooks/not-ready.md}
       - {eval_time: 15m, alertname: SteadingCoordinatorIsNotReady}
   - interval: 1m
     input_series:
@@ -178,7 +178,7 @@ tests:
         alertname: SteadingObjectStoreFails
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 'The object store is full or fails: jobs cannot end', runbook: ops/runbooks/not-ready.md}
+            exp_annotations: {summary: 'The object store is full or failing, so jobs cannot finish', runbook: ops/runbooks/not-ready.md}
       - {eval_time: 15m, alertname: SteadingObjectStoreFails}
   - interval: 1m
     input_series:
@@ -190,7 +190,7 @@ tests:
         alertname: SteadingBackupIsOld
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: 'There was no backup for 2h 10m 0s', runbook: ops/runbooks/backup-old.md}
+            exp_annotations: {summary: 'No backup has succeeded for 2h 10m 0s', runbook: ops/runbooks/backup-old.md}
       - {eval_time: 145m, alertname: SteadingBackupIsOld}
   - interval: 1m
     input_series:
@@ -200,7 +200,7 @@ tests:
         alertname: SteadingAgentIsAway
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: '2 agents do not answer', runbook: ops/runbooks/agent.md}
+            exp_annotations: {summary: 'Agents offline: 2', runbook: ops/runbooks/agent.md}
       - {eval_time: 20m, alertname: SteadingAgentIsAway}
   - interval: 1m
     input_series:
@@ -211,7 +211,7 @@ tests:
         alertname: SteadingHasTwoLeaders
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: '2 coordinators lead: there are several farms', runbook: ops/runbooks/two-farms.md}
+            exp_annotations: {summary: '2 coordinators are leaders, so there is more than one farm', runbook: ops/runbooks/two-farms.md}
       - {eval_time: 15m, alertname: SteadingHasTwoLeaders}
   - interval: 1m
     input_series:
@@ -224,5 +224,5 @@ tests:
         alertname: SteadingHasTooFewVoters
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: '2 coordinators do not vote: the farm cannot lose one', runbook: ops/runbooks/voter-missing.md}
+            exp_annotations: {summary: '2 coordinators are not voters, so the farm tolerates fewer failures', runbook: ops/runbooks/voter-missing.md}
       - {eval_time: 30m, alertname: SteadingHasTooFewVoters}
