@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prints what a failing test prints, and fails.
+# Simulates a test suite with one failing case.
 for number in 1 2 3; do
     echo "case $number: ok"
 done

@@ -1,1 +1,1 @@
-//! Nothing: see Cargo.toml.
+//! Intentionally empty; see Cargo.toml.

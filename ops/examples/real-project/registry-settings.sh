@@ -1,6 +1,6 @@
 #!/bin/sh
-# Writes this machine's registry settings into the folder $1: config.toml as cargo
-# reads it, and `env`, which a shell can source. Tokens stay where they are.
+# Copies this machine's Cargo registry settings into the directory $1: Cargo's config.toml,
+# and an `env` file that a shell can source. Token and credential variables are left out.
 set -eu
 mkdir -p "$1"
 home=${CARGO_HOME:-$HOME/.cargo}

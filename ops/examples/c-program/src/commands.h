@@ -1,9 +1,9 @@
-/* What the program can be asked for. */
+/* The command-line interface. */
 #ifndef COMMANDS_H
 #define COMMANDS_H
 
-/* Runs the command. Answers the exit code: 0 done, 1 not there, 2 bad usage or a
- * bad file, 3 the system said no. */
+/* Runs a command and returns the exit code: 0 for success, 1 if the key was not found,
+ * 2 for a usage error or an invalid file, 3 for a system error. */
 int command_run(int count, char **words);
 
 #endif

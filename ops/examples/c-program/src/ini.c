@@ -16,7 +16,7 @@ static void line_free(struct ini_line *line)
     free(line->value);
 }
 
-/* Makes room for one line at `at`. */
+/* Inserts an empty line at index `at`. */
 static struct ini_line *insert(struct ini *ini, size_t at)
 {
     ini->lines = text_allocate(ini->lines, (ini->count + 1) * sizeof *ini->lines);
@@ -26,7 +26,7 @@ static struct ini_line *insert(struct ini *ini, size_t at)
     return ini->lines + at;
 }
 
-/* Reads one line. Answers NULL, or why it is bad. */
+/* Parses one line. Returns NULL on success, or an error message. */
 static const char *parse_line(struct ini_line *line, const char *bytes, size_t length)
 {
     line->raw = text_allocate(NULL, length + 1);
@@ -74,8 +74,8 @@ size_t ini_parse(struct ini *ini, const char *text, const char **why)
     return 0;
 }
 
-/* The index after the last line of the section, with its last entry in `*entry`
- * (or `count`, where the key is not there). Answers `count + 1` for no section. */
+/* Returns the index after the section's last entry, or `count + 1` if the section is missing.
+ * Sets `*entry` to the index of the key's last entry, or to `count` if the key is missing. */
 static size_t find(const struct ini *ini, const char *section, const char *key, size_t *entry)
 {
     int inside = section[0] == '\0';
@@ -109,7 +109,7 @@ static void write_entry(struct ini_line *line, const char *key, const char *valu
     text_add_string(&raw, key);
     text_add_string(&raw, " = ");
     text_add_string(&raw, value);
-    /* `key` may be the line's own name. */
+    /* Copy `key` before freeing the line, because it may point to the line's own name. */
     char *name = copy(key);
     line_free(line);
     *line = (struct ini_line){INI_ENTRY, raw.bytes, name, copy(value)};

@@ -11,9 +11,9 @@ enum ini_kind { INI_OTHER, INI_SECTION, INI_ENTRY };
 
 struct ini_line {
     enum ini_kind kind;
-    char *raw;   /* as it was written, without its end */
-    char *name;  /* of a section, or the key of an entry */
-    char *value; /* of an entry */
+    char *raw;   /* the original text, without the line ending */
+    char *name;  /* a section's name or an entry's key */
+    char *value; /* an entry's value */
 };
 
 struct ini {
@@ -21,19 +21,20 @@ struct ini {
     size_t count;
 };
 
-/* Reads the text. Answers 0, or the number of the first bad line, with `why` set. */
+/* Parses `text`. Returns 0 on success. Otherwise returns the number of the first invalid
+ * line and sets `why`. */
 size_t ini_parse(struct ini *ini, const char *text, const char **why);
 
-/* The value, or NULL where there is none. Of several the last one counts. */
+/* Returns the key's value, or NULL if the key is missing. The last duplicate wins. */
 const char *ini_get(const struct ini *ini, const char *section, const char *key);
 
-/* Changes the value, or adds it at the end of its section, or adds the section. */
+/* Sets the key's value. Appends the key, and its section, if they are missing. */
 void ini_set(struct ini *ini, const char *section, const char *key, const char *value);
 
-/* Takes the value away. Answers how many entries there were. */
+/* Removes all entries with this key and returns their number. */
 size_t ini_remove(struct ini *ini, const char *section, const char *key);
 
-/* The file as it now is. */
+/* Appends the file's current contents to `text`. */
 void ini_write(const struct ini *ini, struct text *text);
 
 void ini_free(struct ini *ini);

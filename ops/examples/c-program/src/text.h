@@ -1,4 +1,4 @@
-/* Text that grows, and the few things done to it. */
+/* A growable string buffer. */
 #ifndef TEXT_H
 #define TEXT_H
 
@@ -6,23 +6,23 @@
 #include <stdio.h>
 
 struct text {
-    char *bytes; /* always ends with NUL, once anything was added */
+    char *bytes; /* NUL-terminated after the first append */
     size_t length;
     size_t room;
 };
 
-/* Add to the text. Out of memory ends the program. */
+/* Append to the buffer. These functions exit the program if memory runs out. */
 void text_add(struct text *text, const char *bytes, size_t length);
 void text_add_string(struct text *text, const char *string);
 void text_free(struct text *text);
 
-/* The whole stream. Answers 0, or -1 where it cannot be read. */
+/* Reads the whole stream. Returns 0 on success, or -1 on a read error. */
 int text_read(struct text *text, FILE *stream);
 
-/* A copy of the bytes without spaces around them; to be freed by the caller. */
+/* Returns a copy without leading and trailing whitespace. The caller frees it. */
 char *text_trimmed(const char *bytes, size_t length);
 
-/* Memory, or the end of the program. */
+/* Like realloc, but exits the program if memory runs out. */
 void *text_allocate(void *old, size_t size);
 
 #endif

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What the program does as a whole: tests/cli.sh PROGRAM
+# End-to-end tests. Usage: tests/cli.sh PROGRAM
 set -eu
 ini=$1
 failures=0

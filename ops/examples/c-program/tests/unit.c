@@ -1,4 +1,4 @@
-/* What the library promises. Prints one line per case; exits with the number of failures. */
+/* Unit tests. Prints one line per case and exits with the number of failures. */
 #include <stdio.h>
 #include <string.h>
 

@@ -31,5 +31,5 @@ jobs:
     if: always()
     runs-on: ubuntu-latest
     steps:
-      - name: Tidy up
+      - name: Clean up
         run: echo "test ended with ${{ needs.test.result }}"

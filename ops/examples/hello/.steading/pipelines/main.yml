@@ -11,7 +11,7 @@ jobs:
       names: ${{ steps.choose.outputs.names }}
     steps:
       - uses: actions/checkout@v4
-      - name: Choose whom to greet
+      - name: Read the names
         id: choose
         run: echo "names=$(cat names.json)" >> "$GITHUB_OUTPUT"
 
@@ -27,7 +27,7 @@ jobs:
     outputs:
       said: ${{ steps.say.outputs.said }}
     steps:
-      - name: Say it
+      - name: Greet
         id: say
         env:
           NAME: ${{ matrix.name }}
@@ -35,7 +35,7 @@ jobs:
           said="$GREETING, $NAME"
           echo "$said"
           echo "said=$said" >> "$GITHUB_OUTPUT"
-      - name: Say it louder
+      - name: Greet loudly
         if: matrix.loud
         run: echo "${{ steps.say.outputs.said }}!!!"
 
@@ -43,7 +43,7 @@ jobs:
     needs: [plan, greet]
     runs-on: ubuntu-latest
     steps:
-      - name: Greeted everyone
+      - name: Print the outputs
         run: |
           echo 'planned: ${{ join(fromJSON(needs.plan.outputs.names), ', ') }}'
-          echo 'last said: ${{ needs.greet.outputs.said }}'
+          echo 'last greeting: ${{ needs.greet.outputs.said }}'

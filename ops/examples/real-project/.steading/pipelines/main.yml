@@ -6,7 +6,7 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
-      - name: Collect the registry settings of this machine
+      - name: Collect this machine's Cargo registry settings
         run: ./registry-settings.sh registry
 
       - name: Fetch ripgrep and its dependencies
@@ -42,8 +42,8 @@ jobs:
             inputs: [rg]
             outputs: [out/rg]
 
-      - name: Exercise it
-        id: exercise
+      - name: Smoke test
+        id: smoke
         run: |
           out/rg --version | head -n 1
           out/rg --count needle haystack.txt
@@ -57,7 +57,7 @@ jobs:
             outputs: []
 
       - name: Report
-        if: steps.exercise.outputs.found == '2'
+        if: steps.smoke.outputs.found == '2'
         run: echo "ripgrep finds both needles"
       - uses: actions/upload-artifact@v4
         with:
