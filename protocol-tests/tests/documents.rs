@@ -15,8 +15,8 @@ const CRATES: &[(&str, &str)] = &[
     ("steading-protocol-tests", "protocol-tests"),
 ];
 
-/// What a row may wait for.
-const REASONS: &[&str] = &["containers", "the forge", "other systems"];
+/// Marks a row that has no test because the behavior is not implemented.
+const UNSUPPORTED: &str = "Not supported: ";
 
 /// How many rows the tables of the page have, in their order.
 const ROWS: &[usize] = &[70, 24];
@@ -42,11 +42,11 @@ fn a_row_without_proof_is_noticed() {
     let tests = BTreeSet::from(["stead runs::it_works".to_owned()]);
     for (line, wanted) in [
         ("| 1 | x | `stead runs::it_works` |", None),
-        ("| 1 | x | waits for containers |", None),
-        ("| 1 | x | `stead runs::it_works`; not yet: links |", None),
+        ("| 1 | x | Not supported: Windows |", None),
+        ("| 1 | x | `stead runs::it_works` (files only) |", None),
         ("| 1 | x | |", Some("neither a test nor a reason")),
         ("| 1 | x | `it works` |", Some("neither a test nor a reason")),
-        ("| 1 | x | waits for better days |", Some("neither a test nor a reason")),
+        ("| 1 | x | planned |", Some("neither a test nor a reason")),
         ("| 1 | x | `stead runs::it_worked` |", Some("there is no test `stead runs::it_worked`")),
     ] {
         let fault = Row::parse(line).expect("a row").fault(&tests);
@@ -54,7 +54,7 @@ fn a_row_without_proof_is_noticed() {
     }
 }
 
-/// `| NUMBER | what one relies on | what proves it |`
+/// A numbered table row. Its last cell names the tests.
 struct Row<'a> {
     number: usize,
     proof: &'a str,
@@ -73,9 +73,7 @@ impl<'a> Row<'a> {
         if let Some(unknown) = named.iter().find(|name| !tests.contains(**name)) {
             return Some(format!("there is no test `{unknown}`"));
         }
-        let waits =
-            REASONS.iter().any(|reason| self.proof.contains(&format!("waits for {reason}")));
-        let has_proof = !named.is_empty() || waits || self.proof.contains("not yet: ");
+        let has_proof = !named.is_empty() || self.proof.contains(UNSUPPORTED);
         (!has_proof).then(|| "neither a test nor a reason".to_owned())
     }
 }
