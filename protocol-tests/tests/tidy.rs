@@ -76,15 +76,25 @@ fn pure_crates_name_nothing_impure() {
 
 #[test]
 fn every_dependency_has_its_line_of_reason() {
-    let text = read(&root().join("ARCHITECTURE.md"));
+    let manifest = read(&root().join("Cargo.toml"));
+    let lines = Vec::from_iter(manifest.lines());
     for package in packages().values() {
         for dependency in package.dependencies.iter().filter(|d| !d.starts_with("stead")) {
+            let declaration = format!("{dependency} = ");
             assert!(
-                text.contains(&format!("`{dependency}`")),
-                "ARCHITECTURE.md does not say why there is `{dependency}`"
+                lines
+                    .windows(2)
+                    .any(|it| it[0].starts_with("# ") && it[1].starts_with(&declaration)),
+                "Cargo.toml needs a comment above `{dependency}` that says why it is used"
             );
         }
     }
+}
+
+#[test]
+fn the_architecture_page_stays_a_short_map() {
+    let bytes = read(&root().join("ARCHITECTURE.md")).len();
+    assert!(bytes <= 20_000, "it has {bytes} bytes; move reasons into module doc comments");
 }
 
 #[test]
