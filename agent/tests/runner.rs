@@ -184,7 +184,7 @@ async fn a_time_limit_that_makes_no_sense_is_none() {
     job(vec![run_step("true"), skipped.clone()]).check("success skipped").await;
     skipped.condition = None;
     let ended = job(vec![run_step("true"), skipped]).check("success success").await;
-    assert!(ended.log(1).contains("has no time limit"), "{}", ended.log(1));
+    assert!(ended.log(1).contains("ignoring the step's `timeout-minutes`"), "{}", ended.log(1));
 }
 
 #[tokio::test]
@@ -241,7 +241,7 @@ async fn nothing_that_is_told_of_a_job_holds_a_secret() {
     }
     assert!(!told.contains(secret), "{told}");
     assert!(
-        told.contains("deploy with ***") && told.contains("outputs cannot be evaluated"),
+        told.contains("deploy with ***") && told.contains("cannot evaluate the job's outputs"),
         "{told}"
     );
 }
@@ -278,16 +278,20 @@ async fn git_takes_no_repository_that_the_agent_s_folder_is_in() {
 #[tokio::test]
 async fn what_is_not_supported_is_refused_by_name() {
     for (action, with, want) in [
-        ("./local", &[][..], "`./local` has no `action.yml`"),
-        ("docker://alpine", &[], "this agent runs no containers"),
-        ("actions/checkout@v4", &[("path", "../up")], "leaves the workspace"),
+        (
+            "./local",
+            &[][..],
+            "cannot find `action.yml`, `action.yaml` or `Dockerfile` in `./local`",
+        ),
+        ("docker://alpine", &[], "containers are disabled on this agent"),
+        ("actions/checkout@v4", &[("path", "../up")], "is outside the workspace"),
     ] {
         let ended = job(vec![uses(action, with)]).check("failure").await;
         assert!(ended.end.message.contains(want), "{}", ended.end.message);
         assert!(ended.log(0).contains("##[error]"));
     }
     let ended = job(vec![uses("actions/setup-node@v4", &[])]).check("").await;
-    assert!(ended.end.message.contains("no source of actions"), "{}", ended.end.message);
+    assert!(ended.end.message.contains("no action source is configured"), "{}", ended.end.message);
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ async fn who_waited_gets_the_result_or_the_very_failure() {
     farm.coordinator(vec![Decision::Failed(failed)]);
     let waited = farm.run(&failing.with(|it| it.spec.inputs.push("Makefil".into()))).await;
     assert!(waited.ran.cached, "not executed again");
-    assert_eq!(waited.ran.notes, ["no file is among its inputs for `Makefil`"]);
+    assert_eq!(waited.ran.notes, ["no files match `Makefil` in `inputs`"]);
     assert_eq!(waited.ran.exit.code, Some(4));
     assert_eq!(waited.log, "broken\n");
     assert_eq!(waited.ran.effects.output, executed.ran.effects.output);
@@ -51,6 +51,6 @@ async fn a_coordinator_that_does_not_answer_fails_no_step_and_nothing_is_kept() 
     farm.coordinator(vec![]);
     let done = farm.run(&Step::new(">out.txt")).await;
     assert!(done.ran.succeeded() && !done.ran.cached);
-    assert!(done.ran.notes.iter().any(|note| note.contains("granted no claim")));
+    assert!(done.ran.notes.iter().any(|note| note.contains("did not grant this job the claim")));
     assert!(!farm.run(&Step::new(">out.txt")).await.ran.cached);
 }

@@ -75,14 +75,14 @@ async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
     let tool = step("true >out.txt", "h")
         .with(|step| step.spec.tools = vec![root.join("private/closed").display().to_string()]);
     let error = farm.try_run(&tool).await.unwrap_err();
-    assert!(error.to_string().contains("not to be reached"), "{error}");
+    assert!(error.to_string().contains("the job's user cannot access"), "{error}");
     // Nor by a link of its making into what jobs have to themselves.
     for (link, target) in [(root.join("limits"), "/proc/self/limits"), (root.join("all"), "/")] {
         std::os::unix::fs::symlink(target, &link).unwrap();
         let linked = step("true >out.txt", "h")
             .with(|step| step.spec.tools = vec![link.display().to_string()]);
         let error = farm.try_run(&linked).await.unwrap_err();
-        assert!(error.to_string().contains("not to be reached"), "{error}");
+        assert!(error.to_string().contains("the job's user cannot access"), "{error}");
     }
     // A person's own jobs see what the person sees.
     let ran = farm.run(&tool.with(|step| step.owner = None)).await;
@@ -237,11 +237,14 @@ async fn a_failure_is_not_kept_and_tells_what_was_not_declared() {
 #[tokio::test]
 async fn state_and_masked_values_are_used_but_not_kept() {
     let Some(mut farm) = Farm::new().await else { return };
-    for script in [">out.txt; echo a=b >>$GITHUB_STATE", ">out.txt; echo ::add-mask::abc"] {
+    for (script, why) in [
+        (">out.txt; echo a=b >>$GITHUB_STATE", "not cached: the step wrote to `GITHUB_STATE`"),
+        (">out.txt; echo ::add-mask::abc", "not cached: the step masked a value"),
+    ] {
         for _ in 0..2 {
             let done = farm.run(&Step::new(script)).await;
             assert!(!done.ran.cached && done.ran.succeeded(), "{done:?}");
-            assert!(done.ran.notes[0].starts_with("the result is not kept"), "{done:?}");
+            assert!(done.ran.notes[0].starts_with(why), "{done:?}");
         }
     }
 }
@@ -283,7 +286,12 @@ async fn a_variable_with_a_secret_is_left_out_unless_the_step_names_it() {
             let done = farm.run(&step).await;
             assert!(done.ran.succeeded() && !done.ran.cached, "{how}: {done:?}");
             assert_ne!(tree(&done.workspace)["out.txt"].1, "0\n", "{how}");
-            assert!(done.ran.notes[0].contains("not kept"), "{how}: {done:?}");
+            assert!(
+                done.ran.notes[0].contains(
+                    "not cached: one of the step's environment variables contains a secret"
+                ),
+                "{how}: {done:?}"
+            );
         }
     }
     farm.assert_stores_lack("hunter22");
@@ -407,7 +415,7 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
     let mut step = Step::new(">out.txt; t=to; ${t}ol");
     let done = farm.run(&step).await;
     assert_eq!(done.ran.exit.code, Some(127));
-    assert!(done.ran.warnings[0].contains("`tool` of rustup"), "{done:?}");
+    assert!(done.ran.warnings[0].contains("`tool` from rustup"), "{done:?}");
     step.spec.tools = vec!["rustup".into()];
     let done = farm.run(&step).await;
     assert_eq!(done.log, "tool ran\n");

@@ -134,7 +134,10 @@ async fn a_result_belongs_to_the_tools_that_its_key_names() {
     let installed = (other.join("tool"), dir.join("tool"));
     farm.when("started", move || fs::rename(&installed.0, &installed.1).unwrap());
     let first = farm.run(&step).await;
-    assert!(first.ran.notes.iter().any(|note| note.contains("changed meanwhile")), "{first:?}");
+    assert!(
+        first.ran.notes.iter().any(|note| note.contains("changed while the step ran")),
+        "{first:?}"
+    );
     fs::write(dir.join("tool"), "#!/bin/sh\necho one\n").unwrap();
     let second = farm.run(&step).await;
     assert!(!second.ran.cached, "{second:?}");
@@ -225,14 +228,11 @@ async fn people_are_told_why_a_step_runs_again() {
     let step = Step::new("cat a.txt >out.txt");
     assert_eq!(farm.run(&step).await.ran.again, None, "it was never executed");
     let edited = step.clone().with(|step| step.file("a.txt", "b"));
-    assert_eq!(
-        farm.run(&edited).await.ran.again.unwrap(),
-        "executed again, because the input `a.txt` changed"
-    );
+    assert_eq!(farm.run(&edited).await.ran.again.unwrap(), "cache miss: the input `a.txt` changed");
     let flags = edited.with(|step| step.env("FLAGS", "-g"));
     assert_eq!(
         farm.run(&flags).await.ran.again.unwrap(),
-        "executed again, because the variable `FLAGS` changed"
+        "cache miss: the variable `FLAGS` changed"
     );
 }
 

@@ -109,7 +109,10 @@ async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
         let report = farm.drained().await;
         assert_eq!((report.conclusion(), report.failure_class()), (v1::Conclusion::Failure, class));
         assert!(
-            farm.result(&report).annotations.iter().any(|it| it.message.contains("was cut off"))
+            farm.result(&report)
+                .annotations
+                .iter()
+                .any(|it| it.message.contains("running steps were interrupted"))
         );
         farm.stop().await;
     }

@@ -53,7 +53,7 @@ async fn a_job_that_failed_for_what_another_one_wrote_is_tried_again_though_that
     farm.run_beside(2, &[1], &[&format!("{fill}; {wait}")]).await;
     let report = farm.completed().await;
     assert_eq!(report.lease, Some(lease(2)));
-    assert!(report.message.contains("disk was full, and this job had"), "{}", report.message);
+    assert!(report.message.contains("disk was full, and this job was using"), "{}", report.message);
     std::fs::write(farm.dir.path().join("go3"), "").unwrap();
     assert_eq!(farm.released().await.lease, Some(lease(1)));
     farm.stop().await;
@@ -68,9 +68,9 @@ async fn a_job_whose_log_fills_the_disk_is_not_tried_again_and_hears_what_is_los
     farm.hello(&[]).await;
     farm.run(1, &["yes $(seq 1000) | head -c 12M; exit 1"]).await;
     let report = farm.completed().await;
-    assert!(report.message.contains("disk was full, and this job had"), "{}", report.message);
+    assert!(report.message.contains("disk was full, and this job was using"), "{}", report.message);
     let told = farm.result(&report).annotations;
-    assert!(told.iter().any(|it| it.message.contains("bytes of the log are lost")), "{told:?}");
+    assert!(told.iter().any(|it| it.message.contains("bytes of log output were lost")), "{told:?}");
     farm.stop().await;
 }
 

@@ -55,7 +55,7 @@ async fn a_step_may_remove_or_replace_the_files_that_it_writes_and_no_others() {
         StepSpec { condition: Some(text("always()")), ..run_step("echo $V ${GITHUB_ENV##*/}") };
     farm.run_steps(2, vec![links, next]).await;
     let report = farm.completed().await;
-    assert!(report.message.contains("something else than a file at"), "{report:?}");
+    assert!(report.message.contains("with something other than a regular file"), "{report:?}");
     assert_eq!(farm.log_of(2, 1), "set_env_1\n");
 
     // Nor does it clear a tree away while other jobs wait.

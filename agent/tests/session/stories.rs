@@ -110,7 +110,7 @@ async fn artifacts_go_from_job_to_job() {
     let missing = uses("actions/download-artifact@v4", &[("name", "none")]);
     farm.run_steps(3, vec![missing]).await;
     let report = farm.completed().await;
-    assert!(report.message.contains("no artifact `none`"), "{}", report.message);
+    assert!(report.message.contains("artifact `none` not found"), "{}", report.message);
     farm.stop().await;
 }
 

@@ -73,10 +73,10 @@ jobs: {a: {runs-on: ubuntu-latest, steps: []}}";
                 "`branch` in `pull_request` has no effect, as on GitHub",
                 Some("did you mean `branches`?")
             ),
-            ("`tags` in `pull_request` has no effect, as on GitHub", Some("take it out")),
-            ("`paths` is empty, and has no effect", Some("take it out")),
-            ("`pull_request` has no activity type `open`", Some("did you mean `opened`?")),
-            ("the default is `y`, want one of `x`", Some("it counts as none")),
+            ("`tags` in `pull_request` has no effect, as on GitHub", Some("remove the key")),
+            ("`paths` is empty and has no effect", Some("remove the key")),
+            ("unknown activity type `open` for `pull_request`", Some("did you mean `opened`?")),
+            ("`default` must be one of `x`, found `y`", Some("the default is ignored")),
         ]
     );
     let filters = Vec::from_iter(parsed.pipeline.on[0].filters.iter().map(|it| &*it.name));

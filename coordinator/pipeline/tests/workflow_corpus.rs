@@ -81,7 +81,7 @@ fn check(name: &str, text: &str) -> Outcome {
             let mut built = errors.iter().filter(|error| !error.warning);
             let built = built.find(|error| !error.message.ends_with("not supported yet"));
             match (built, refused) {
-                (Some(error), false) if error.message.starts_with("this is not YAML") => {
+                (Some(error), false) if error.message.starts_with("invalid YAML") => {
                     Outcome::OutOfScope("YAML that only the other reader takes".to_owned())
                 }
                 (None, _) => Outcome::OutOfScope(errors[0].message.clone()),

@@ -43,7 +43,7 @@ async fn an_artifact_is_not_taken_of_which_a_file_is_gone() {
         v1::Artifact { name: "binary".into(), root_digest: root.to_string(), files: 1, bytes: 7 };
     let record = v1::RecordArtifactRequest { lease, artifact: Some(artifact), overwrite: None };
     let refused = agent.client.record_artifact(record).await.unwrap_err();
-    assert!(refused.message().contains("has evicted 1 of its blobs"), "{refused}");
+    assert!(refused.message().contains("evicted 1 of the artifact's blobs"), "{refused}");
     farm.stop().await;
 }
 

@@ -55,17 +55,17 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
         take_over: true,
     };
     let refused = format!("{:#}", recovery::restore(restore.clone()).await.unwrap_err());
-    assert!(refused.contains("a coordinator's already"), "{refused}");
+    assert!(refused.contains("already contains a coordinator's data"), "{refused}");
     restore.data_dir = new.path().join("data");
     let other = dir();
     let elsewhere = ObjectStore { directory: Some(other.path().into()), ..<_>::default() };
     let lost = Restore { object_store: Some(elsewhere), ..restore.clone() };
     let refused = format!("{:#}", recovery::restore(lost).await.unwrap_err());
-    assert!(refused.contains("does not know cluster"), "{refused}");
+    assert!(refused.contains("has no record of cluster"), "{refused}");
 
     let no_key = Restore { keys: Some(restore.file.clone()), ..restore.clone() };
     let refused = format!("{:#}", recovery::restore(no_key).await.unwrap_err());
-    assert!(refused.contains("is no key for secrets"), "{refused}");
+    assert!(refused.contains("is not a secrets encryption key"), "{refused}");
     // Somebody began to join the old group there.
     std::fs::create_dir(restore.data_dir.join("identity")).unwrap();
 
@@ -79,7 +79,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     assert!(!restore.data_dir.join("identity").exists());
     for dir in [old.path(), &never_started] {
         let refused = format!("{:#}", Coordinator::start(config(dir)).await.unwrap_err());
-        assert!(refused.contains("has taken over from this one"), "{refused}");
+        assert!(refused.contains("has replaced this cluster"), "{refused}");
     }
     let farm = Farm::start_with(config(&restore.data_dir)).await;
     // What the old group's agent holds, and who it is there, is nothing here.
@@ -92,7 +92,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let mut cache = v1::cache_client::CacheClient::new(farm.channel());
     let collect = v1::SurveyRequest { purpose: v1::survey_request::Purpose::Collect.into() };
     let refused = cache.survey(collect).await.unwrap_err();
-    assert!(refused.message().contains("until `stead cluster resume`"), "{refused}");
+    assert!(refused.message().contains("run `stead cluster resume` first"), "{refused}");
     assert!(fleet.resume(v1::ResumeRequest {}).await.unwrap().get_ref().was_held);
     cache.survey(collect).await.unwrap();
     let mut done = 0;
@@ -148,7 +148,10 @@ async fn a_survivor_of_a_lost_majority_goes_on_alone() {
 async fn only_a_coordinators_directory_is_recovered() {
     let empty = dir();
     let refused = recovery::recover(empty.path()).unwrap_err();
-    assert!(format!("{refused:#}").contains("holds no coordinator"), "{refused:#}");
+    assert!(
+        format!("{refused:#}").contains("is not a coordinator's data directory"),
+        "{refused:#}"
+    );
     assert_eq!(std::fs::read_dir(empty.path()).unwrap().count(), 0);
     let farm = Coordinator::start(support::config(empty.path())).await.unwrap();
     farm.stop().await.unwrap();

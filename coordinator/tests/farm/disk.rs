@@ -81,13 +81,13 @@ async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
     };
     assert_eq!(trouble().await, "");
     disk.fill_up_to(0);
-    assert_eq!(trouble().await, "its object store has 0 MiB left: make room");
+    assert_eq!(trouble().await, "the object store has only 0 MiB left: free up space");
     disk.free();
     assert_eq!(trouble().await, "");
     // Of this mount alone, where it does not matter who has a file open for reading.
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
     mount(None::<&str>, objects.path(), None::<&str>, flags, None::<&str>).unwrap();
-    assert_eq!(trouble().await, "its object store is mounted read-only");
+    assert_eq!(trouble().await, "the object store is mounted read-only");
     farm.stop().await;
 }
 

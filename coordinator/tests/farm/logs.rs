@@ -144,7 +144,10 @@ async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it
     // And if nobody had it any more, that is said.
     std::fs::remove_dir_all(earlier).unwrap();
     let chunk = read().await;
-    assert!(chunk.data.is_empty() && chunk.notice.contains("nothing of its log is left"));
+    assert!(
+        chunk.data.is_empty()
+            && chunk.notice.contains("no log is available: the attempt ended without a result")
+    );
     farm.stop().await;
 }
 

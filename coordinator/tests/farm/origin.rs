@@ -55,12 +55,12 @@ async fn a_coordinator_starts_with_no_other_origin_than_its_groups() {
     let other = tempfile::tempdir().unwrap();
     let refused = Coordinator::start(at(dir.path(), Some(other.path()))).await;
     let why = format!("{:#}", refused.map(drop).unwrap_err());
-    assert!(why.contains("does not know cluster"), "{why}");
+    assert!(why.contains("has no record of cluster"), "{why}");
     assert!(why.contains("mounted"), "{why}");
     Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
 
     // The runbook, where it is lost for good.
-    let id = why.split("does not know cluster `").nth(1).and_then(|rest| rest.split('`').next());
+    let id = why.split("has no record of cluster `").nth(1).and_then(|rest| rest.split('`').next());
     std::fs::create_dir(other.path().join("clusters")).unwrap();
     std::fs::write(other.path().join("clusters").join(id.unwrap()), "").unwrap();
     Farm::start_with(at(dir.path(), Some(other.path()))).await.stop().await;

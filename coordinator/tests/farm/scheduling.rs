@@ -48,9 +48,9 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
     assert_eq!(
         told,
         [
-            ("here", "success, attempt 1 at a"),
-            ("nowhere", "it waits: no agent has label `gpu`; known labels: ubuntu-latest"),
-            ("later", "it waits for the jobs that it needs: nowhere"),
+            ("here", "success, attempt 1 on a"),
+            ("nowhere", "waiting: no agent has label `gpu`; known labels: ubuntu-latest"),
+            ("later", "waiting for the jobs it needs: nowhere"),
         ]
     );
     let nobody = v1::ExplainJobRequest { run_id: run, job: "nobody".into() };
@@ -103,7 +103,7 @@ async fn a_run_of_which_nothing_runs_says_by_one_job_that_the_agents_are_busy() 
             break told;
         }
     };
-    assert_eq!(told, ["the agents that could run it are busy with other runs"]);
+    assert_eq!(told, ["all matching agents are busy with other runs"]);
     farm.stop().await;
 }
 
@@ -127,7 +127,7 @@ async fn a_newer_run_of_a_group_takes_over() {
     assert_eq!(
         told[0].state,
         format!(
-            "it waits: the run's concurrency group `g-refs/heads/main` is held by run-{first} (ci.yml)"
+            "waiting: the run's concurrency group `g-refs/heads/main` is held by run-{first} (ci.yml)"
         )
     );
     assert!(matches!(agent.next().await.unwrap(), ToAgent::Cancel(_)));

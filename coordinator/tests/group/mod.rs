@@ -111,7 +111,7 @@ async fn a_replica_is_replaced_by_another_under_load() {
     c.kill().await;
     let back = place.restart("c").await;
     let why = back.ends().await;
-    assert!(why.contains("removed from the group"), "{why}");
+    assert!(why.contains("removed from the cluster"), "{why}");
     stop([vec![a, b, d]]).await;
 }
 
@@ -209,7 +209,7 @@ async fn who_sees_another_origin_under_the_same_name_is_not_let_in() {
     std::fs::write(other.join("clusters").join(&status.cluster_id), "").unwrap();
     let refused = place.start_at("b", std::slice::from_ref(&a.endpoint), &other).await;
     let why = format!("{:#}", refused.map(drop).unwrap_err());
-    assert!(why.contains("is another place than the group's"), "{why}");
+    assert!(why.contains("is not the cluster's object store"), "{why}");
     assert_eq!(a.status().await.unwrap().members.len(), 1);
 
     // The same directory joins once the right one is there.
@@ -234,10 +234,10 @@ async fn a_stranger_is_not_heard() {
         incarnation: 1,
     };
     let cases = [
-        (v1::Sender { cluster_id: "other".into(), ..sender.clone() }, "another group"),
-        (v1::Sender { to: 2, ..sender.clone() }, "another replica"),
-        (v1::Sender { to_storage_id: "8".repeat(32), ..sender.clone() }, "another replica"),
-        (v1::Sender { from: 1, ..sender.clone() }, "this replica's id"),
+        (v1::Sender { cluster_id: "other".into(), ..sender.clone() }, "different clusters"),
+        (v1::Sender { to: 2, ..sender.clone() }, "a different coordinator"),
+        (v1::Sender { to_storage_id: "8".repeat(32), ..sender.clone() }, "a different coordinator"),
+        (v1::Sender { from: 1, ..sender.clone() }, "the same id as this coordinator"),
     ];
     for (sender, want) in cases {
         let mut client = ReplicationClient::new(a.channel());

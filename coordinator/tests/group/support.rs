@@ -149,7 +149,7 @@ impl Member {
             let coordinator = loop {
                 match Coordinator::start(config.clone()).await {
                     Ok(coordinator) => break Arc::new(coordinator),
-                    Err(error) if format!("{error:#}").contains("used by another process") => {
+                    Err(error) if format!("{error:#}").contains("in use by another process") => {
                         tokio::time::sleep(POLL).await;
                     }
                     Err(error) => {

@@ -20,7 +20,7 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     assert_eq!(seen(&mut early, |job| job.status() == v1::job::Status::Queued).await.attempt, 0);
     // The leader alone knows who is connected.
     let mut agent = Agent::register(a.channel(), "agent").await;
-    seen(&mut early, |job| job.waiting.ends_with("are not connected: agent")).await;
+    seen(&mut early, |job| job.waiting.ends_with("are offline: agent")).await;
 
     connect(&mut agent, &a, &[]).await;
     let offer = agent.offer().await;
@@ -51,7 +51,7 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
 
     // Another start of the agent ends the attempt: why is told, and what the next one waits for.
     let mut agent = Agent::register(a.channel(), "agent").await;
-    assert_ne!(seen(&mut early, |job| job.waiting.contains("not connected")).await.requeued, "");
+    assert_ne!(seen(&mut early, |job| job.waiting.contains("are offline")).await.requeued, "");
     connect(&mut agent, &a, &[]).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;

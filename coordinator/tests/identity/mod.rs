@@ -27,8 +27,8 @@ async fn a_token_lets_one_key_in_and_answers_it_again() {
     let again = farm.join(&token, "a", "a").await.unwrap();
     assert_eq!(again.current().certified.key, first.current().certified.key);
     // Another key, or another name.
-    refused(farm.join(&token, "b", "b").await, "as often as it may be");
-    refused(farm.join(&token, "b", "a").await, "another name");
+    refused(farm.join(&token, "b", "b").await, "has no uses left");
+    refused(farm.join(&token, "b", "a").await, "for a different name");
     // The farm remembers who came.
     let tokens = farm.admin().list_tokens(v1::ListTokensRequest {}).await.unwrap().into_inner();
     assert_eq!((tokens.tokens[0].uses_left, &tokens.tokens[0].joined[..]), (0, &["a".into()][..]));
@@ -40,14 +40,14 @@ async fn a_token_that_is_wrong_or_revoked_lets_nobody_in() {
     let farm = Farm::start().await;
     let token = farm.token_for(v1::Role::Client).await;
     let wrong = JoinToken { secret: "0".repeat(48), ..token.clone() };
-    refused(farm.join(&wrong, "a", "a").await, "token is not known");
+    refused(farm.join(&wrong, "a", "a").await, "join token not found");
     let unknown = JoinToken { id: "0".into(), ..token.clone() };
-    refused(farm.join(&unknown, "a", "a").await, "token is not known");
+    refused(farm.join(&unknown, "a", "a").await, "join token not found");
     // Who listens there is not the farm that the token is of.
     let elsewhere = JoinToken { pin: SpkiHash([7; 32]), ..token.clone() };
-    refused(farm.join(&elsewhere, "a", "a").await, "no coordinator of this farm");
+    refused(farm.join(&elsewhere, "a", "a").await, "not a coordinator of this farm");
     farm.admin().revoke_token(v1::RevokeTokenRequest { id: token.id.clone() }).await.unwrap();
-    refused(farm.join(&token, "a", "a").await, "token is not known");
+    refused(farm.join(&token, "a", "a").await, "join token not found");
     farm.stop().await;
 }
 
@@ -61,7 +61,7 @@ async fn who_guesses_tokens_is_soon_not_heard() {
         if error.contains("try again later") {
             break;
         }
-        assert!(error.contains("token is not known"), "{error}");
+        assert!(error.contains("join token not found"), "{error}");
     }
     refused(farm.join(&token, "a", "a").await, "try again later");
     farm.stop().await;
@@ -90,7 +90,10 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
     assert_eq!((certified.id.role(), certified.id.id()), (Role::Agent, "a"));
     // The name is taken; a token that is bound to it may give it to another key.
     let token = farm.token_for(v1::Role::Agent).await;
-    refused(farm.join(&token, "a", "thief").await, "--role agent --name a`), else");
+    refused(
+        farm.join(&token, "a", "thief").await,
+        "bound to the name (`stead token create --role agent --name a`)",
+    );
     let first = farm.join(&token, "b", "b").await.unwrap();
     let bound = v1::CreateTokenRequest {
         role: v1::Role::Agent.into(),
@@ -280,7 +283,14 @@ async fn a_denial_that_is_not_meant_so_needs_force() {
         }
     }
     let nobody = v1::DenyRequest { subject: "coordinator/9".into(), force: true, ..<_>::default() };
-    assert!(farm.admin().deny(nobody).await.unwrap_err().message().contains("there is no"));
+    assert!(
+        farm.admin()
+            .deny(nobody)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("`coordinator/9` not found")
+    );
     farm.stop().await;
 }
 

@@ -10,7 +10,7 @@ async fn no_part_is_admitted_while_a_leader_may_come_that_would_plan_all() {
     let farm = Farm::start_with(|config, _| config.feature_level = LEVEL_TENTH - 1).await;
     let part = v1::SubmitRequest { jobs: vec!["a".into()], ..request("web") };
     let refused = PipelinesClient::new(farm.here()).submit(part).await.unwrap_err();
-    assert!(refused.message().contains("runs no part of a pipeline yet"), "{refused}");
+    assert!(refused.message().contains("does not support partial runs yet"), "{refused}");
     farm.stop().await;
 }
 
@@ -29,5 +29,5 @@ async fn a_laptops_state_of_a_later_version_is_refused_at_the_start() {
     later.stop().await.unwrap();
     drop((changes, replica));
     let refused = format!("{:#}", start(FEATURE_LEVEL).await.unwrap_err());
-    assert!(refused.contains("this version knows no later one"), "{refused}");
+    assert!(refused.contains("this version supports only level"), "{refused}");
 }

@@ -245,7 +245,7 @@ fn short(path: &str) -> &str {
 fn word(answer: &Answer) -> String {
     match answer {
         Ok(_) => "ok".into(),
-        Err((Code::PermissionDenied, why, _)) if why.contains("may not call") => "-".into(),
+        Err((Code::PermissionDenied, why, _)) if why.contains("is not allowed to") => "-".into(),
         Err((Code::PermissionDenied, ..)) => "right".into(),
         Err((Code::NotFound, ..)) => "absent".into(),
         Err((Code::FailedPrecondition, ..)) => "stale".into(),
