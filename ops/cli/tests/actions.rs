@@ -42,7 +42,7 @@ fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
         .said("main of me/greet@v1")
         .said("in the workspace: true")
         .said("path: undefined")
-        .said("has no input volume");
+        .said("Unexpected input(s) 'volume'");
     let order =
         ["pre for you", "pre for them", "first", "said hello", "post for them", "post for you"];
     check_order(&said, &order);
@@ -103,7 +103,7 @@ fn an_action_of_the_source_is_read_when_its_step_runs() {
     let local = "name: Local\nruns:\n  using: composite\n  steps:\n    - {run: 'echo \"here: ${{ github.action_path }}\"', shell: sh}\n";
     forge.place.write("src/.github/actions/here/action.yaml", local);
     let said = forge.run("      - uses: ./.github/actions/here\n").ended(1);
-    said.said("has no `action.yml`").said("checked out before this step");
+    said.said("cannot find `action.yml`").said("did you forget to run actions/checkout first?");
     let steps = "      - uses: actions/checkout@v4\n      - uses: ./.github/actions/here\n";
     forge.run(steps).ended(0).said("/.github/actions/here");
 }
@@ -185,12 +185,12 @@ fn a_lock_file_decides_which_commit_an_action_is() {
     run("me/say@v1").ended(0).said("it is old");
     run("me/say@v3").ended(2).said("`me/say@v3` is not in .github/workflows/actions.lock");
     // What another action uses is locked as well, also where nothing is.
-    run("me/outer@v1").ended(1).said("`me/say@v2` is not in .github/workflows/actions.lock");
+    run("me/outer@v1").ended(1).said("`me/say@v2` is missing from .github/workflows/actions.lock");
     let (head, _) = lock.split_once("dependencies").unwrap();
     forge.place.write("src/.github/workflows/actions.lock", format!("{head}dependencies: {{}}\n"));
     forge.place.write("src/here/action.yml", inner);
     let steps = "actions/checkout@v4}, {uses: ./here";
-    run(steps).ended(1).said("`me/say@v2` is not in .github/workflows/actions.lock");
+    run(steps).ended(1).said("`me/say@v2` is missing from .github/workflows/actions.lock");
 }
 
 #[test]
@@ -198,9 +198,12 @@ fn what_cannot_be_had_is_told_before_the_first_step() {
     let Some(forge) = Forge::new() else { return };
     forge.publish("me/greet", "v1", GREET);
     for (uses, why) in [
-        ("me/greet@v2", "has no tag and no branch `v2`"),
+        ("me/greet@v2", "no tag or branch `v2` found"),
         ("me/nothing@v1", "does not appear to be a git repository"),
-        ("me/greet/sub@v1", "`me/greet/sub@v1` has no `action.yml`"),
+        (
+            "me/greet/sub@v1",
+            "cannot find `action.yml`, `action.yaml` or `Dockerfile` in `me/greet/sub@v1`",
+        ),
     ] {
         let said = forge.run(&format!("      - run: echo begun\n      - uses: {uses}\n"));
         let said = said.ended(1).said(why);
@@ -282,10 +285,10 @@ jobs:
         .said("| .github/workflows/outer.yml of me/shared at v1");
     let own = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'echo ${{ job.workflow_ref == github.workflow_ref }}']}}";
     forge.run_pipeline(own).ended(0).said("| true");
-    call("v2").ended(2).said("has no tag and no branch `v2`");
+    call("v2").ended(2).said("no tag or branch `v2` found");
     // Whoever only looks needs no network.
     let lint = forge.place.run(&["lint", "src/p.yml"]);
-    lint.ended(0).said("`me/shared/.github/workflows/outer.yml@v2` is not looked into");
+    lint.ended(0).said("`me/shared/.github/workflows/outer.yml@v2` was not checked");
 }
 
 #[test]
@@ -295,13 +298,16 @@ fn who_names_an_action_wrongly_is_told_what_would_be_right() {
     for tag in ["v1.9.0", "v1.10.0", "v1.10.0-rc1"] {
         forge.publish("me/tool", tag, &[("action.yml", action), ("version", tag)]);
     }
+    let tool = forge.place.path().join("forge/me/tool");
+    let nearest =
+        format!("no tag or branch `v1` found in `{}`; did you mean `v1.10.0`?", tool.display());
     for (uses, code, says) in [
-        ("me/tool@v1", 1, "no branch `v1`; it has `v1.10.0`"),
-        ("me/tool@abc1234", 1, "by all its digits"),
-        ("me/tool/action.yml@v1.10.0", 1, "a step uses the folder of an action"),
-        ("me/other@v1", 1, "if it is private"),
-        ("./tool@v1", 1, "takes no version"),
-        (".github/actions/tool", 2, "begins with `./`"),
+        ("me/tool@v1", 1, &*nearest),
+        ("me/tool@abc1234", 1, "use its full SHA"),
+        ("me/tool/action.yml@v1.10.0", 1, "a step's `uses` must name an action's directory"),
+        ("me/other@v1", 1, "for a private repository"),
+        ("./tool@v1", 1, "cannot have an `@version`"),
+        (".github/actions/tool", 2, "must start with `./`"),
     ] {
         let said = forge.run(&format!("      - uses: {uses}\n")).ended(code).said(says);
         assert_eq!(said.out.contains("--actions"), uses == "me/other@v1", "{said}");
@@ -310,7 +316,7 @@ fn who_names_an_action_wrongly_is_told_what_would_be_right() {
         let job = format!("{{runs-on: host, steps: [uses: actions/checkout@{reference}]}}");
         forge.place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
         let said = forge.place.run(&["lint", "p.yml"]);
-        assert_eq!(said.to_string().contains("names no release"), is_odd, "{said}");
+        assert_eq!(said.to_string().contains("does not refer to a release"), is_odd, "{said}");
     }
 }
 
@@ -332,23 +338,23 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
     };
     let (there, away) =
         (forge.place.path().join("forge"), format!("git://127.0.0.1:{}", kept_port()));
-    run(&away).ended(3).said("cannot be had");
+    run(&away).ended(3).said("cannot fetch `me/tool@v1`");
     let explained = forge.place.run(&["explain", "--data-dir", "src/.steading/state"]).ended(0);
-    explained.said("failure (while fetching or storing)").said(": while fetching or storing, ");
+    explained.said("failure (fetch or upload error)").said(": fetch or upload error (");
     let said = run(there.to_str().unwrap()).ended(0);
-    assert!(!said.to_string().contains("last time"), "{said}");
+    assert!(!said.to_string().contains("last known commit"), "{said}");
     let commit = forge.commit_of("me/tool", "v1");
-    run(&away).ended(0).said("it has run").said(&format!("what it was last time: commit {commit}"));
+    run(&away).ended(0).said("it has run").said(&format!("using the last known commit {commit}"));
     // Not one that could not be fetched.
     let tag = there.join("me/tool/.git/refs/tags/v1");
     forge.publish("me/tool", "v1", &[("more", "")]);
     let tree = forge.commit_of("me/tool", "v1^{tree}");
     std::fs::remove_file(there.join(format!("me/tool/.git/objects/{}/{}", &tree[..2], &tree[2..])))
         .unwrap();
-    run(there.to_str().unwrap()).said("cannot be had");
+    run(there.to_str().unwrap()).said("cannot fetch `https://forge.example/me/tool`");
     run(&away).ended(0).said(&commit);
     // Nor what was taken back.
     std::fs::remove_file(tag).unwrap();
-    run(there.to_str().unwrap()).ended(1).said("no tag and no branch");
+    run(there.to_str().unwrap()).ended(1).said("no tag or branch");
     run(&away).ended(3);
 }

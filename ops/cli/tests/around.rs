@@ -389,7 +389,7 @@ fn who_is_never_cached_because_pnpm_reads_the_event_is_told_the_way_out() {
             .write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
         place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).ended(0)
     };
-    run("").said("as pnpm 9 and Yarn 4 do");
+    run("").said("pnpm 9 and Yarn 4 read it at startup");
     run("unset GITHUB_EVENT_PATH; ");
     run("unset GITHUB_EVENT_PATH; ").said("1 cached");
 }
@@ -410,7 +410,7 @@ jobs:
         x-steading: {{cache: {cache}}}"
         );
         place.write("ci.yml", job);
-        place.run(&["run", "ci.yml"]).ended(0).said("say `$GITHUB_OUTPUT`");
+        place.run(&["run", "ci.yml"]).ended(0).said("use `$GITHUB_OUTPUT` instead");
         place.run(&["run", "ci.yml", "--ref", "bad"]).ended(1).said("exit code 7");
     }
     // What is another one in each run reaches no step that does not name it.

@@ -95,5 +95,5 @@ jobs:
         .said("| ./all/x ./all/y ./apart/part-a/x ./apart/part-b/y ./x/x")
         .said("| ./all/all.zip ./apart/apart.zip ./x/x")
         .said("| PK")
-        .said("this run has no artifact that matches `none-*`");
+        .said("No artifacts found matching pattern 'none-*'");
 }

@@ -31,7 +31,9 @@ fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named(
     );
     commit(&place, "two");
     let get = |more: &[&str]| place.run(&[&["artifacts", "get"], more].concat());
-    for (name, why) in [(".tool", "be among settings"), ("src", "go over files that git tracks")] {
+    for (name, why) in
+        [(".tool", "may read as configuration"), ("src", "overwrite files that Git tracks")]
+    {
         place.run(&["run", "p.yml", "--var", &format!("NAME={name}")]).ended(0);
         get(&["--dir", "."]).ended(2).said(why);
         get(&["--dir", "absent/.."]).ended(2).said(why);
@@ -40,7 +42,7 @@ fn what_is_fetched_into_a_checkout_is_no_part_of_its_source_unless_it_was_named(
     }
     let around = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(around.path().join("src/.git")).unwrap();
-    get(&["--dir", around.path().to_str().unwrap()]).ended(2).said("into the checkout");
+    get(&["--dir", around.path().to_str().unwrap()]).ended(2).said("is a Git repository");
     assert!(!around.path().join("src/f").exists());
     get(&["--dir", "absent2/."]).ended(0);
     get(&["src", "--dir", "."]).ended(0);
@@ -74,9 +76,11 @@ fn old_releases_take_hidden_files_and_a_file_as_it_is_has_its_sha256() {
       - {uses: actions/upload-artifact@v4, with: {name: new, path: .coverage}}
       - {uses: actions/upload-artifact@v7, id: f, with: {path: f, archive: false}}
       - run: echo '${{ steps.f.outputs.artifact-digest }}  f' | sha256sum -c";
-    let said =
-        run(steps).ended(0).said("artifact `old`: 1 file").said("artifact `new` is not made");
-    said.said("\n2 artifacts: stead artifacts get run-1 --dir artifacts\n");
+    let said = run(steps)
+        .ended(0)
+        .said("artifact `old`: 1 file")
+        .said("Artifact `new` will not be uploaded");
+    said.said("\ndownload 2 artifacts: stead artifacts get run-1 --dir artifacts\n");
 }
 
 #[test]
@@ -91,24 +95,47 @@ fn artifacts_are_listed_and_got_and_offered_without_the_number_of_the_run() {
     );
     let fetched = place.run(&["run", "ci.yml", "--artifacts", "all"]).ended(0);
     assert!(!fetched.out.contains("artifacts get"), "{fetched}");
-    place.run(&["watch"]).ended(0).said("2 artifacts: stead artifacts get run-1 --dir artifacts");
+    place
+        .run(&["watch"])
+        .ended(0)
+        .said("download 2 artifacts: stead artifacts get run-1 --dir artifacts");
     let listed = place.run(&["artifacts", "list"]).ended(0);
     assert_eq!(listed.out, "NAME  FILES  SIZE\ndist  1      2 B\ndocs  1      2 B\n");
     place.run(&["artifacts", "get", "docs", "--dir", "got"]).ended(0);
     assert!(place.path().join("got/docs/f").exists() && !place.path().join("got/dist").exists());
-    place.run(&["artifacts", "list", "7"]).ended(2).said("run-7 is not known here");
+    place.run(&["artifacts", "list", "7"]).ended(2).said("run-7 not found");
 }
 
 #[test]
 fn inputs_are_refused_that_github_refuses() {
     let upload = "actions/upload-artifact@v7";
     for (action, with, told) in [
-        (upload, "{path: a, include-hidden-files: ''}", "`include-hidden-files` is empty"),
-        (upload, "{path: a, retention-days: week}", "`retention-days` is `week`"),
-        (upload, "{path: a, compression-level: 12}", "`compression-level` is `12`"),
-        (upload, "{path: a, if-no-files-found: fail}", "`if-no-files-found` is `fail`"),
-        (upload, "{path: a, name: '${{ vars.NONE }}'}", "`name` comes to nothing"),
-        ("actions/download-artifact@v8", "{artifact-ids: '1, dist'}", "has `dist`, want numbers"),
+        (
+            upload,
+            "{path: a, include-hidden-files: ''}",
+            "`include-hidden-files`: expected `true` or `false`, found an empty string",
+        ),
+        (
+            upload,
+            "{path: a, retention-days: week}",
+            "`retention-days`: expected a number of days, found `week`",
+        ),
+        (
+            upload,
+            "{path: a, compression-level: 12}",
+            "`compression-level`: expected a number from 0 to 9, found `12`",
+        ),
+        (
+            upload,
+            "{path: a, if-no-files-found: fail}",
+            "`if-no-files-found`: expected `warn`, `error` or `ignore`, found `fail`",
+        ),
+        (upload, "{path: a, name: '${{ vars.NONE }}'}", "invalid artifact name: `name` is empty"),
+        (
+            "actions/download-artifact@v8",
+            "{artifact-ids: '1, dist'}",
+            "`dist` in `artifact-ids`: expected a number",
+        ),
         ("actions/download-artifact@v8", "{name: a, artifact-ids: 1}", "cannot be used together"),
     ] {
         run(&format!("- run: echo x > a\n      - {{uses: {action}, with: {with}}}"))
@@ -117,7 +144,10 @@ fn inputs_are_refused_that_github_refuses() {
     }
     let unknown =
         format!("- run: echo x > a\n      - {{uses: {upload}, with: {{path: a, exclude: b}}}}");
-    run(&unknown).ended(0).said("has no input exclude; it has: archive, ");
+    run(&unknown)
+        .ended(0)
+        .said("Unexpected input(s) 'exclude' for `actions/upload-artifact`")
+        .said(", valid inputs are ['archive', ");
 }
 
 #[test]
@@ -127,7 +157,10 @@ fn an_upload_says_how_its_artifact_is_found() {
       - run: echo 'id ${{ steps.up.outputs.artifact-id }} at ${{ steps.up.outputs.artifact-url }}'
       - {uses: actions/download-artifact@v8, with: {artifact-ids: '${{ steps.up.outputs.artifact-id }}, 7', path: got}}
       - run: cat got/a");
-    let said = said.ended(0).said("| x\n").said("no artifact `7`: the others are downloaded");
+    let said = said
+        .ended(0)
+        .said("| x\n")
+        .said("artifact `7` not found in this run; downloading the other artifacts");
     let line = said.out.lines().find_map(|line| line.strip_prefix("a | id ")).unwrap();
     let (id, url) = line.split_once(" at ").unwrap();
     assert!(id.parse::<u32>().is_ok() && url.ends_with(&format!("/artifacts/{id}")), "{line}");
@@ -196,7 +229,7 @@ jobs:
     for (own, dir, named) in [("a/app/app/main.py", "a", "a/app/app"), ("b/app", "b", "b/app")] {
         let own = place.write(own, "mine");
         let said = place.run(&["artifacts", "get", "--dir", dir]).ended(2);
-        said.said(&format!("`{named}` is in its way"));
+        said.said(&format!("`{named}` already exists and cannot be replaced"));
         assert_eq!(std::fs::read_to_string(own).unwrap(), "mine");
     }
 }

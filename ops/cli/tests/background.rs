@@ -105,7 +105,7 @@ fn no_step_is_cached_beside_another_one() {
         x-steading: {cache: true}
 ";
     let place = job(steps);
-    run_in(&place).ended(0).said("not cached: another step runs at the same time");
+    run_in(&place).ended(0).said("not cached: the step runs concurrently with another step");
     run_in(&place).ended(0).said("1 cached");
 }
 

@@ -60,7 +60,7 @@ fn a_run_that_cannot_be_planned_further_ends_and_says_why() {
     let labels = labels.join(",");
     let job = format!("{{runs-on: [{labels}], steps: [{{run: 'true'}}]}}");
     place.write("q.yml", format!("on: push\njobs: {{a: {job}}}\n"));
-    place.run(&["run", "q.yml", "--labels", &labels]).ended(1).said("its name, labels");
+    place.run(&["run", "q.yml", "--labels", &labels]).ended(1).said("the job's name, labels");
 }
 
 #[test]
@@ -103,8 +103,8 @@ fn what_is_said_of_a_farm_is_looked_at_first() {
     for (words, more, want) in [
         (&["runs", "--context"][..], &["none.json"][..], "none.json"),
         (&["runs", "--context"], &["broken.json"], "broken.json"),
-        (&["runs", "--context"], &["empty.json"], "no endpoint"),
-        (&["runs", "--context"], &["nobody.json"], "you have no certificate for"),
+        (&["runs", "--context"], &["empty.json"], "invalid endpoint"),
+        (&["runs", "--context"], &["nobody.json"], "no client certificate for"),
         (&["runs", "--context"], &["lost.json"], "lost/key.pem"),
         (&["login", "--coordinator"], &["unix:/s", "--token", &token], "https://HOST:PORT"),
         (&["login", "--coordinator"], &["https://h:1", "--token", cut_off], "stead token create"),
@@ -139,7 +139,7 @@ fn what_is_for_a_farm_is_not_done_to_the_state_that_happens_to_be_here() {
         &["cluster", "remove", "1"],
         &["cluster", "transfer"],
     ] {
-        place.run(words).ended(2).said("no farm is named").said("--coordinator");
+        place.run(words).ended(2).said("no farm specified").said("--coordinator");
     }
     assert!(!place.path().join("f").exists());
 }
@@ -151,7 +151,7 @@ fn the_environment_of_an_agent_does_not_make_one_of_who_looks_after_agents() {
         for verb in ["drain", "cordon", "uncordon", "remove"] {
             let mut stead = place.stead(&["agent", verb, "a1", "--context", "none.json"]);
             let said = Said::of(stead.env(variable, "unix:/s").output().unwrap());
-            said.ended(2).said("cannot read the context `none.json`");
+            said.ended(2).said("cannot read context file `none.json`");
         }
     }
     place.run(&["agent", "--data-dir", "d"]).ended(2).said("--coordinator");
@@ -185,7 +185,7 @@ fn an_action_is_checked_as_one() {
         "action.yml",
         format!("inputs: {{a: {{description: 'as ${{{{ secrets.A }}}}'}}}}\n{action}"),
     );
-    place.run(&["lint"]).ended(0).said("warning: action.yml:1:27: GitHub refuses an action");
+    place.run(&["lint"]).ended(0).said("warning: action.yml:1:27: GitHub rejects an action");
     place.write("loose/action.yml", action);
     place.write("loose/bad.yml", GOOD.replace("steps", "stepz"));
     place.run(&["lint", "loose"]).ended(2).said("stepz");
@@ -218,7 +218,7 @@ fn what_is_wrong_is_told_to_programs_too() {
     assert_eq!((sarif["version"].as_str(), results.len()), (Some("2.1.0"), told.len()));
     assert_eq!(results[0]["locations"][0]["physicalLocation"]["region"]["startLine"], 5);
     place.write("none/x", "");
-    place.run(&["lint", "none"]).ended(2).said("no pipeline in `none`");
+    place.run(&["lint", "none"]).ended(2).said("no workflow found in `none`");
 }
 
 #[test]
@@ -267,19 +267,25 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [run: 'true']}}");
     let token = format!("7f3a.{}.{}", "c0ffee".repeat(8), "ab".repeat(32));
     for (words, says) in [
-        ("run p.yml --actions https://me:hunter2@forge.example", "has no `=`"),
-        ("run p.yml --actions me=https://me:hunter2@forge.example", "is no pattern"),
+        ("run p.yml --actions https://me:hunter2@forge.example", "missing `=`"),
+        ("run p.yml --actions me=https://me:hunter2@forge.example", "invalid pattern"),
         ("run p.yml --actions=*=https://me:a/hunter2@forge.example", "`%2F`"),
-        ("run p.yml --actions HTTPS://me:hunter2=@forge.example", "is no pattern"),
+        ("run p.yml --actions HTTPS://me:hunter2=@forge.example", "invalid pattern"),
         (&format!("login {},", &token[..60]), "7f3a.***."),
-        ("run p.yml --actions *=me:hunter2@forge.example", "a password wants"),
-        ("run p.yml --actions *=https://me:hunter2/forge.example", "a password wants"),
-        ("run p.yml --actions *=https://me:12/hunter2@forge.example", "a password wants"),
+        ("run p.yml --actions *=me:hunter2@forge.example", "credentials must have the form"),
+        (
+            "run p.yml --actions *=https://me:hunter2/forge.example",
+            "credentials must have the form",
+        ),
+        (
+            "run p.yml --actions *=https://me:12/hunter2@forge.example",
+            "credentials must have the form",
+        ),
         ("runs https://hunter2:x-oauth-basic@forge.example", "https://***@forge.example"),
         ("runs git://hunter2@forge.example", "git://***@forge.example"),
         ("runs https://forge.example:3/a=https://me:hunter2@forge.example", "://***@forge"),
         ("run --secret UNSET_TOKEN hunter2", "UNSET_TOKEN=VALUE"),
-        ("run --secret PATH hunter2", "***` is not there"),
+        ("run --secret PATH hunter2", "***` not found"),
         ("run p.yml --secret TOKEN hunter2", "unexpected argument '***'"),
         ("run p.yml --secret=TOKEN= hunter2", "unexpected argument '***'"),
         ("runs --coordinator https://me:hunter2@a.example:1,https://me:b@b.example:1", "***@a."),
@@ -291,7 +297,7 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
         ("runs ssh://git@forge.example/a", "ssh://git@forge.example/a"),
         ("runs https://forge.example:8443/a@v1", "https://forge.example:8443/a@v1"),
         ("run p.yml --secret TOKEN:hunter2", "NAME=VALUE"),
-        ("secret set TOKEN hunter2", "comes from stdin"),
+        ("secret set TOKEN hunter2", "reads the value from stdin"),
         (&format!("login {token}"), "7f3a.***."),
         (&format!("runs --coordinator {token}"), ""),
     ] {

@@ -116,7 +116,7 @@ fn a_step_saves_at_the_end_what_it_did_not_find() {
     let only_looked = run("Deps-2", ", lookup-only: true").ended(0);
     check_order(&only_looked, &["can be restored from key: deps-2", "hit true, none"]);
     let missing = "      - uses: actions/cache/restore@v5\n        with: {path: deps, key: none, fail-on-cache-miss: true}\n";
-    forge.run(missing).ended(1).said("no cache is found for `none`");
+    forge.run(missing).ended(1).said("fail-on-cache-miss is set. Input key: none");
 }
 
 #[test]

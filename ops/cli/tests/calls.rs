@@ -61,7 +61,9 @@ fn a_retry_does_what_fail_fast_held_back_and_in_its_order() {
     let ci = called(&["build: {name: build", "test: {needs: build"]);
     place.write("src/.github/workflows/ci.yml", ci.replace("run: '", &waits));
     place.write("src/.github/workflows/tidy.yml", called(&["down: {name: down"]));
-    let said = run(&place, "matrix: {n: [a, b]}").ended(1).said("another leg failed");
+    let said = run(&place, "matrix: {n: [a, b]}")
+        .ended(1)
+        .said("another matrix job failed and `fail-fast` is enabled");
     assert_eq!(
         ran(&said, &["d (a)", "d (b)", "last"]),
         ["build report down", "build report down", ""]
@@ -304,10 +306,10 @@ fn a_retry_names_what_it_repeats_and_deploys_again_unasked_only_behind_what_made
         place.run(&["run", "ci.yml", "--data-dir", "data", "--environment", "prod"]).ended(1);
         place
     };
-    let named = "had succeeded, and may run again: `deploy`, `notes`";
+    let named = "already succeeded may run again: `deploy`, `notes`";
 
     let place = run("continue-on-error: true, ", "");
-    let refused = retry(&place).ended(2).said("would repeat `deploy`").said("`prod`");
+    let refused = retry(&place).ended(2).said("would re-run `deploy`").said("`prod`");
     assert!(did(&refused).is_empty());
     refused.said("`stead retry run-1 --redeploy --data-dir data`");
     let said = place.run(&["retry", "run-1", "--redeploy", "--data-dir", "data"]).ended(0);

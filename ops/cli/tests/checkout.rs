@@ -39,7 +39,7 @@ fn a_cached_step_that_asks_git_behind_the_scenes_is_told_the_truth() {
     place.write("ci.yml", pipeline(steps));
     commit(&place, "a linter");
     let run = || place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("looks at tools/lint");
-    run().said("it asks git");
+    run().said("the step uses Git, but");
     // Not tried again with other sources.
     place.write("b", "");
     commit(&place, "another file");
@@ -166,7 +166,7 @@ fn other_repositories_and_refs_come_from_the_forge() {
     commit(&place, "with a pipeline");
     let said = place.run(&["run", "ci.yml", "--verbose", "--host-env"]).ended(1);
     let said = said.said("ref=refs/heads/main subject=with a library").said("pages\n");
-    said.said("On branch pages").said("v2-1-g").said("has no branch and no tag `gone`");
+    said.said("On branch pages").said("v2-1-g").said("no branch or tag named `gone`");
 }
 
 #[test]
@@ -194,10 +194,13 @@ fn a_source_without_a_remote_asks_no_forge_for_its_refs() {
                  - {run: 'echo \"token: ${#T}\"', env: {T: '${{ github.token }}'}, if: always()}";
     place.write("ci.yml", pipeline(steps));
     let said = place.run(&["run", "ci.yml", "--verbose", "--secret", "github_token=abcdef"]);
-    said.ended(1).said("has no remote to fetch `v1.0` from").said("token: 6");
+    said.ended(1)
+        .said("cannot fetch `v1.0` because the source repository has no remote")
+        .said("token: 6");
     place.write("ci.yml", pipeline("- uses: actions/checkout@v6\n- uses: ./ci.yml"));
     let said = place.run(&["run", "ci.yml", "--ref", "v1.0"]).ended(1);
-    said.said("the tag is `--ref refs/tags/v1.0`").said("a workflow is called by a job's `uses`");
+    said.said("for the tag, pass `--ref refs/tags/v1.0`")
+        .said("a reusable workflow must be called from a job's `uses`");
 }
 
 #[test]
@@ -246,7 +249,12 @@ fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
         ]);
         // It has no remote.
         let said = said.ended(i32::from(is_fetched));
-        assert_eq!(said.to_string().contains("no remote to fetch `topic`"), is_fetched, "{said}");
+        assert_eq!(
+            said.to_string()
+                .contains("cannot fetch `topic` because the source repository has no remote"),
+            is_fetched,
+            "{said}"
+        );
     }
 }
 
@@ -333,7 +341,7 @@ fn a_step_can_fetch_submodules_for_itself() {
     place.write("later.yml", format!("runs: {{using: composite, steps: [{step}]}}"));
     let steps = "- uses: actions/checkout@v6\n- run: mv later.yml action.yml\n- uses: ./\n- run: test -f lib/a";
     place.write("ci.yml", pipeline(steps));
-    run().said("git fetches `lib`, without what was changed there");
+    run().said("fetching `lib` from the remote, without local changes");
     // One that git fetched outlives a checkout that cleans nothing.
     git(&place, &["submodule", "--quiet", "deinit", "--force", "lib"]);
     let steps = "- {uses: actions/checkout@v6, with: {submodules: true}}
@@ -374,7 +382,7 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
     place
         .run(&["run", "ci.yml"])
         .ended(0)
-        .said("this checkout is sparse, so that jobs lack 1 file");
+        .said("this is a sparse checkout, so jobs will be missing 1 file");
 }
 
 #[test]
@@ -416,10 +424,14 @@ fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who
          - run: {header} Authorization:bad && ! git fetch"
     );
     place.write("ci.yml", pipeline(&steps));
-    place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("again in 3 seconds").said("403");
+    place
+        .run(&["run", "ci.yml", "--verbose"])
+        .ended(0)
+        .said("Waiting 3 seconds before trying again")
+        .said("403");
     let with = format!("ref: other, github-server-url: '{server}'");
     place.write("ci.yml", pipeline(&format!("- {{uses: actions/checkout@v4, with: {{{with}}}}}")));
-    place.run(&["run", "ci.yml"]).ended(1).said("is private, it wants a `token`");
+    place.run(&["run", "ci.yml"]).ended(1).said("a private repository requires the `token` input");
 }
 
 /// As `o/r`, by git's dumb protocol. It is away at first, and like GitHub takes no two tokens. Returns its address.

@@ -161,7 +161,7 @@ fn a_checkout_takes_the_containers_git_where_the_machines_cannot_be_started() {
         "a".repeat(40)
     );
     let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
-    said.said("a | o/r at the image");
+    said.said("a | Checked out o/r at the image");
 }
 
 #[test]
@@ -257,10 +257,13 @@ fn a_job_whose_time_is_over_before_its_service_is_ready_is_cancelled_and_one_tha
     let (place, with) =
         (Place::empty(), format!("timeout-minutes: 0.05\n    {}", service("never")));
     let run = engine.run_with(&place, &with, "- run: 'true'").output();
-    Said::of(run.unwrap()).ended(1).said("its containers are not ready").said("1 cancelled");
+    Said::of(run.unwrap())
+        .ended(1)
+        .said("while waiting for its containers to become ready")
+        .said("1 cancelled");
     let run = engine.run_with(&place, &service("up"), "- run: 'true'").output();
     Said::of(run.unwrap()).ended(0);
-    place.run(&["logs", "--data-dir", "data"]).ended(0).said("left out)\n1003\n").said("it-serves");
+    place.run(&["logs", "--data-dir", "data"]).ended(0).said("omitted)\n1003\n").said("it-serves");
 }
 
 #[test]
@@ -278,7 +281,7 @@ fn no_part_of_a_secret_shows_where_a_services_log_is_cut() {
     let run = engine.run_with(&place, &with, "- run: 'true'").args(["--secret", &secret]).output();
     Said::of(run.unwrap()).ended(0);
     let said = place.run(&["logs", "--data-dir", "data"]).ended(0);
-    assert!(said.said("left out)\n***").out.lines().all(|line| !line.contains("for-logs")));
+    assert!(said.said("omitted)\n***").out.lines().all(|line| !line.contains("for-logs")));
 }
 
 #[test]
@@ -319,7 +322,7 @@ fn steps_for_failures_find_no_other_jobs_service_where_their_own_could_not_be_re
     let held = gate.accept().unwrap();
     let mut broken = run(&second, "--no-such-option", "- {if: failure(), run: echo cleans up}");
     let mut lines = BufReader::new(broken.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.contains(&format!("waits for port {port}"))));
+    assert!(lines.any(|line| line.contains(&format!("Waiting for port {port}"))));
     drop(held);
     assert!(lines.any(|line| line.ends_with("| cleans up")));
     assert!(lines.any(|line| line.contains("no-such-option")));

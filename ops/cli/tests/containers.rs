@@ -158,7 +158,7 @@ fn an_image_that_nobody_has_is_the_pipelines_fault() {
     let mut stead = engine.run(&place, "- run: 'true'");
     place.replace("ci.yml", IMAGE, &image);
     let said = Said::of(stead.output().unwrap()).ended(1);
-    said.said(&format!("the image `{image}` cannot be had"));
+    said.said(&format!("cannot pull image `{image}`"));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn services_are_ports_of_the_machine_or_names_in_the_jobs_network() {
     let said = Said::of(engine.run_with(&place, &with, "- run: nc db 80").output().unwrap());
     said.ended(0).said("a | hello");
     let said = Said::of(engine.run_with(&place, &service(&port), steps).output().unwrap());
-    said.ended(1).said("the service `db`: the container of").said("cannot be started");
+    said.ended(1).said("service `db`: cannot start a container from image");
     engine.has_nothing_of(&place);
 }
 
@@ -236,8 +236,7 @@ fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own
         Said::of(stead.args(["--slots", &slots]).args(more).output().unwrap()).ended(0)
     };
     let ask = format!("- run: exec 3<>/dev/tcp/127.0.0.1/{port}; cat <&3");
-    let said =
-        run(&ask, &[]).said(&format!("waits for port {port} of this machine, which the job"));
+    let said = run(&ask, &[]).said(&format!("Waiting for port {port}, which is in use by job"));
     assert_eq!(said.out.matches(" | db\n").count(), jobs, "{said}");
 
     // None of them goes on before all have come.
@@ -271,7 +270,7 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
     let said = said
         .ended(1)
         .said("Initialize containers … failed")
-        .said("the service `db` is not ready: it ended with exit code 1")
+        .said("service `db` is not ready: the container exited with code 1")
         .said("can't open '/none'")
         .said("a | it is told");
     assert!(!said.out.contains("a | it never runs"), "{said}");

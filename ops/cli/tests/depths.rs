@@ -64,7 +64,7 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     git(&place, &["tag", "--delete", "v2"]);
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
-    said.said("commits=1 tags=[]").said("has less history, or fewer tags, than it asks for");
+    said.said("commits=1 tags=[]").said("has less history or fewer tags than requested");
     // What it is told by the workflow comes along.
     let told = "- {uses: acme/setup@main, with: {fetch-depth: 0}}";
     run(&place, told, &more).said("commits=5 tags=[v1.0]");
@@ -82,7 +82,7 @@ fn what_a_shallow_clone_lacks_is_fetched_or_warned_of() {
     with(0).said("commits=4 tags=[v1.0]");
     with(3).said("commits=3");
     git(&place, &["remote", "set-url", "origin", &format!("{url}/gone")]);
-    with(0).said("commits=2").said("has less history, or fewer tags, than it asks for");
+    with(0).said("commits=2").said("has less history or fewer tags than requested");
     let is_enough = |said: Said| assert!(!said.out.contains("less history"), "{said}");
     is_enough(with(2).said("commits=2"));
     // Cut at the first commit, and in what is no part of it.
@@ -130,7 +130,7 @@ fn a_farm_waits_for_a_forge_that_is_away_and_not_for_one_that_lacks_the_commit()
     let away = format!("http://127.0.0.1:{}/acme/web", kept_port());
     git(&place, &["remote", "set-url", "origin", &away]);
     let waits = place.stead(&submit).stdout(Stdio::piped()).spawn().unwrap();
-    let said = wait_for(waits, &["again in 15 seconds"], || {
+    let said = wait_for(waits, &["Waiting 15 seconds before trying again"], || {
         place.run(&["cancel", "run-4", "--coordinator", &farm.endpoint]).ended(0);
     });
     assert!(!said.out.contains("| commits=") && !said.out.contains("has less history"), "{said}");

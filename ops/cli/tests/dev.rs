@@ -36,17 +36,17 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     let mut farm = Dev::start(&place, 4);
     farm.submit(1);
     // Both have a run of that number.
-    place.run(&["logs", "1"]).ended(0).said("note: asks the state of `stead run`");
+    place.run(&["logs", "1"]).ended(0).said("note: using local runs");
     farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
     farm.has_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");
-    place.run(&["runs", "--coordinator", &address]).ended(2).said("you have no certificate for");
+    place.run(&["runs", "--coordinator", &address]).ended(2).said("no client certificate for");
 
     // Whoever is killed comes back, and nobody notices.
     for (run, name) in [(2, "coordinator-1"), (3, "coordinator-2"), (4, "agent-1")] {
         kill(farm.pid(name), Signal::SIGKILL).unwrap();
         farm.submit(run);
-        farm.hear(&format!("{name} runs again"));
+        farm.hear(&format!("{name} restarted"));
     }
     farm.stop();
 

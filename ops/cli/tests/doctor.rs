@@ -11,8 +11,8 @@ fn it_says_what_a_machine_has_and_how_to_get_the_rest() {
     std::os::unix::fs::symlink(git, tools.join("git")).unwrap();
     let mut doctor = place.stead(&["doctor"]);
     let said = crate::support::Said::of(doctor.env("PATH", &tools).output().unwrap()).ended(0);
-    let said = said.said("has    git ").said("lacks  node ").said("to get it: install Node.js");
-    let said = said.said("lacks  docker ").said("steps that run `docker`");
+    let said = said.said("found    git ").said("missing  node ").said("fix: install Node.js");
+    let said = said.said("missing  docker ").said("steps that run `docker`");
     assert!(said.err.is_empty(), "{said}");
     let json = place.run(&["doctor", "--json"]).ended(0).json();
     let findings = json["findings"].as_array().unwrap();

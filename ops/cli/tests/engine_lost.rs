@@ -23,7 +23,7 @@ fn the_engine_is_killed() {
     daemon.die();
     // No job is tried in vain meanwhile.
     let until = Instant::now() + ELSEWHERE;
-    while !farm.status().contains("takes no jobs: no engine answers") {
+    while !farm.status().contains("not accepting jobs: no container engine is reachable") {
         assert!(Instant::now() < until, "{}", farm.status());
     }
     daemon.come_back();
@@ -73,7 +73,7 @@ fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_eng
         daemon.come_back();
         fs::write(&go, "").unwrap();
     });
-    said.ended(1).said("the engine of its services was restarted");
+    said.ended(1).said("the container engine that runs the job's services was restarted");
 }
 
 /// An engine in a network of its own, for two in one disturb each other.

@@ -27,8 +27,8 @@ fn a_submitted_run_streams_its_logs_and_hands_its_artifacts_over() {
     let of_other = |words: &[&str]| {
         Said::of(place.stead(words).args(at).env("STEADING_PROJECT", "other").output().unwrap())
     };
-    of_other(&["artifacts", "list"]).ended(2).said("no run of the project `other` yet");
-    of_other(&["runs"]).ended(2).said("no project `other`");
+    of_other(&["artifacts", "list"]).ended(2).said("no runs in project `other` yet");
+    of_other(&["runs"]).ended(2).said("project `other` not found");
     of_other(&["runs", "--project", ""]).ended(0).said("run-2");
     let mut get = place.stead(&[&["artifacts", "get", "1", "--dir", "got"], &at[..]].concat());
     Said::of(get.env("TMPDIR", "/proc").output().unwrap()).ended(0).said("artifact dist");
@@ -89,7 +89,7 @@ fn who_follows_a_runs_logs_gets_those_of_jobs_that_are_planned_later() {
     );
     let at = ["--coordinator", &farm.endpoint];
     place.run(&[&["submit", "p.yml"], &at[..]].concat()).ended(0);
-    place.run(&[&["logs", "-f", "1", "c"], &at[..]].concat()).ended(2).said("has no job `c`");
+    place.run(&[&["logs", "-f", "1", "c"], &at[..]].concat()).ended(2).said("job `c` not found");
     let follow = |job: &[&str]| {
         let mut logs = place.stead(&[&["logs", "-f", "1"], job, &at[..]].concat());
         logs.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
@@ -113,9 +113,12 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
     let farm = Farm::with(&["--object-store", "store"]);
     let second = ["coordinator", "--data-dir", "second", "--object-store", "store"];
     let said = farm.place.run(&[&second[..], &["--listen", "unix:other"]].concat());
-    said.ended(3).said("is the object store of another farm");
+    said.ended(3).said("is the object store of an existing farm");
     assert!(!farm.place.path().join("second/replica").exists(), "it would join nobody");
-    farm.place.run(&["runs", "--data-dir", "."]).ended(2).said("is no state of `stead run`");
+    farm.place
+        .run(&["runs", "--data-dir", "."])
+        .ended(2)
+        .said("is not a state directory of `stead run`");
     // Its agent has the folder once it has run a job.
     let source = Place::empty();
     source.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
@@ -123,7 +126,7 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
     let token = format!("7f3a.c0ffee.{}", "ab".repeat(32));
     let agent = ["agent", "--data-dir", "agent", "--user", "self", "--join", &token];
     let said = farm.place.run(&[&agent[..], &["--coordinator", "https://127.0.0.1:1"]].concat());
-    said.ended(3).said("another agent uses this data directory");
+    said.ended(3).said("another agent is using this data directory");
 }
 
 #[test]
@@ -150,7 +153,7 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
     });
     let mut lines = BufReader::new(lines).lines().map(Result::unwrap);
     let mut hear = |text: &str| assert!(lines.any(|line| line.contains(text)), "no `{text}`");
-    hear("waits:");
+    hear("waiting:");
     farm.kill_coordinator();
     hear("still trying:");
     let dir = farm.place.path().to_owned();
@@ -159,13 +162,13 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
     run(&["runs"]);
     std::fs::rename(dir.join("store"), dir.join("away")).unwrap();
     run(&["agent", "uncordon", &agent]);
-    hear("did not begin (an agent declined, or the object store was away)");
+    hear("did not start (an agent declined the job or the object store was unavailable)");
     std::fs::rename(dir.join("away"), dir.join("store")).unwrap();
     hear("run-2: success");
     drop(over);
     ender.join().unwrap().unwrap();
     waits.wait().unwrap();
-    run(&["explain", "2"]).said("before did not begin");
+    run(&["explain", "2"]).said("earlier attempt did not start");
 }
 
 #[test]
@@ -187,11 +190,14 @@ fn what_is_in_a_store_that_is_away_is_not_called_lost() {
     }
     farm.coordinator = start_coordinator(&farm.place, &farm.endpoint, &store);
     std::fs::rename(dir.join("store"), dir.join("away")).unwrap();
-    place.run(&[&["summary", "1"], &at[..]].concat()).ended(3).said("is it still mounted?");
+    place
+        .run(&[&["summary", "1"], &at[..]].concat())
+        .ended(3)
+        .said("check that it is still mounted");
     let mut logs = place.stead(&[&["logs", "1"], &at[..]].concat());
     let mut logs = logs.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut told = BufReader::new(logs.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(told.any(|line| line.contains("is it still mounted?")));
+    assert!(told.any(|line| line.contains("check that it is still mounted")));
     std::fs::rename(dir.join("away"), dir.join("store")).unwrap();
     Said::of(logs.wait_with_output().unwrap()).ended(0).said("\nsaid\n");
 }
@@ -270,7 +276,10 @@ fn a_source_that_rotted_is_the_farms_fault_and_another_submission_mends_it() {
     let of_agent = blob_of(&farm.place.path().join("agent/cas/blobs/@1/blake3"), text).unwrap();
     std::fs::remove_file(of_agent).unwrap();
     run(&["retry", "run-1"]).ended(0);
-    run(&["watch", "run-1"]).ended(3).said("lost, or corrupt and removed; submit again");
+    run(&["watch", "run-1"])
+        .ended(3)
+        .said("of the required blobs (evicted, lost or corrupt)")
+        .said("; submit the run again");
     run(&["submit", "p.yml", "--wait"]).ended(1).said(text);
 }
 
@@ -291,13 +300,15 @@ fn who_is_ended_while_the_farm_is_away_leaves_and_says_that_the_run_may_go_on() 
         ["submit", "p.yml", "--wait", "--event", "release", "--coordinator", &farm.endpoint];
     let child = place.stead(&words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let client = Pid::from_raw(i32::try_from(child.id()).unwrap());
-    let said = wait_for(child, &["waits: "], || {
+    let said = wait_for(child, &["waiting: "], || {
         drop(farm);
         kill(client, Signal::SIGTERM).unwrap();
     });
-    let said =
-        said.ended(130).said("1 unfinished").said("it may go on: stead cancel --coordinator");
-    said.said("runs because it is submitted, though it does not run on `release`");
+    let said = said
+        .ended(130)
+        .said("1 unfinished")
+        .said("the run may still be in progress: stead cancel --coordinator");
+    said.said("although this event would not trigger it: the workflow has no `release` trigger");
 }
 
 #[test]
@@ -369,7 +380,7 @@ fn an_idle_agent_says_that_its_farm_stays_away() {
     farm.kill_coordinator();
     let (heard, hears) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || {
-        heard.send(lines.any(|it| it.contains("no coordinator takes this agent")))
+        heard.send(lines.any(|it| it.contains("cannot open a session with any coordinator")))
     });
     assert_eq!(hears.recv_timeout(std::time::Duration::from_secs(120)), Ok(true));
 }
@@ -464,7 +475,7 @@ fn a_coordinator_that_gets_an_object_store_sends_there_what_it_has_kept_itself()
     farm.place.run(&["backup", "b", "--coordinator", &farm.endpoint]).ended(0).said("`objects`");
     let restore = ["restore", "b", "--data-dir", "new", "--object-store", "origin"];
     farm.place.write("origin/.keep", "");
-    farm.place.run(&restore).ended(2).said("had no object store");
+    farm.place.run(&restore).ended(2).said("a farm without an object store");
     farm.kill_coordinator();
     farm.place.write("coordinator/objects/audit/segment", "records");
     farm.coordinator = start_coordinator(&farm.place, &farm.endpoint, &restore[4..]);
@@ -484,7 +495,7 @@ fn a_retry_that_is_cancelled_in_the_queue_takes_nothing_from_the_attempt_before(
     let agent = run(&["agents", "--json"]).ended(0).json()["name"].clone();
     run(&["agent", "cordon", agent.as_str().unwrap()]).ended(0);
     for _ in 0..2 {
-        run(&["retry"]).ended(2).said("say which run");
+        run(&["retry"]).ended(2).said("a run ID is required");
         run(&["retry", "1"]).ended(0);
         run(&["cancel", "1"]).ended(0);
         run(&["watch", "1"]).said("run-1: cancelled");
@@ -492,7 +503,7 @@ fn a_retry_that_is_cancelled_in_the_queue_takes_nothing_from_the_attempt_before(
         assert!(told["started_ms"].is_null(), "{told}");
         assert!(told["attempts"].to_string().contains("Its step"), "{told}");
         run(&["explain", "1"]).said("a  cancelled: ");
-        run(&["logs", "1"]).ended(0).said("step 1 Its step\nsaid").said("this is attempt 1");
+        run(&["logs", "1"]).ended(0).said("step 1 Its step\nsaid").said("showing attempt 1");
         assert_eq!(run(&["logs", "1", "--follow"]).ended(0).out, "");
     }
 }

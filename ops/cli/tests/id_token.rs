@@ -3,7 +3,8 @@
 use crate::containers::engine;
 use crate::support::{Place, Said, tool};
 
-const NO_ISSUER: &str = "this farm gives out no identity tokens, for it has no issuer";
+const NO_ISSUER: &str =
+    "identity tokens are not enabled on this farm: start the coordinators with `--issuer URL`";
 
 const PIPELINE: &str = r#"on: push
 permissions: {id-token: write}
@@ -29,7 +30,9 @@ fn a_job_with_the_permission_can_ask_and_neither_its_cached_steps_nor_other_jobs
     let place = Place::empty();
     place.write("ci.yml", PIPELINE);
     let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0).said(NO_ISSUER);
-    said.said("is not of a job that runs here").said("cached has []").said("other has []");
+    said.said("does not belong to a job that is running on this agent")
+        .said("cached has []")
+        .said("other has []");
 }
 
 #[test]

@@ -18,13 +18,16 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place
         .run(&["runs", "--coordinator", &farm.endpoint])
         .ended(2)
-        .said("you have no certificate for");
+        .said("no client certificate for");
 
     // Somebody on the machine makes the first admin.
     let token = farm.token(&["--role", "admin", "--name", "root"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "admin.json"]].concat()).ended(0).said("/admin/root");
-    place.run(&[&login[..], &["--context", "other.json"]].concat()).ended(2).said("as often as");
+    place
+        .run(&[&login[..], &["--context", "other.json"]].concat())
+        .ended(2)
+        .said("has no uses left");
     place
         .run(&["token", "list", "--context", "admin.json"])
         .ended(0)
@@ -39,14 +42,14 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&tried).ended(2).said("would replace your login as admin `eve`").said("--name eve");
     place.run(&[&tried[..], &["--name", "tried"]].concat()).ended(2).said("hint: keep both");
     place.run(&[&tried[..], &["--context", "tried.json"]].concat()).ended(0);
-    place.run(&["status"]).ended(3).said("1 coordinator; 0 agents").said("it has no agents");
+    place.run(&["status"]).ended(3).said("1 coordinator; 0 agents").said("the farm has no agents");
     place.run(&["runs"]).ended(0);
     place.run(&["runs", "--coordinator", &farm.endpoint]).ended(0);
 
     // An agent joins once, and starts again without the token.
     let token = farm.token(&["--role", "agent"]);
     let slip = ["login", "--token", &token, "--coordinator", &farm.endpoint, "--name", "eve"];
-    place.run(&slip).ended(2).said("the token is for `stead agent --join`");
+    place.run(&slip).ended(2).said("this join token is for `stead agent --join`");
     place.run(&["runs"]).ended(0);
     let words = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "agent", "--user", "self"];
     let named = [&words[..], &["--name", "a"]].concat();
@@ -60,7 +63,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     );
     let submit = ["submit", "work/ci.yml", "--source", "work", "--wait", "--context"];
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
-    place.run(&["status"]).ended(0).said("all is well");
+    place.run(&["status"]).ended(0).said("no problems found");
     let another = farm.token(&["--role", "agent"]);
     let twin = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "twin", "--user", "self"];
     place.run(&[&twin[..], &["--name", "a", "--join", &another]].concat()).ended(2).said("--name");
@@ -69,7 +72,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place
         .run(&["status"])
         .ended(3)
-        .said("no agent can take 1 job; `b` of run-2: it waits: no agent has label `gpu`");
+        .said("no agent can run 1 job, including `b` of run-2: waiting: no agent has label `gpu`");
     place
         .run(&["runs"])
         .ended(0)
@@ -81,15 +84,15 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     // By another way the runs may be others, of the same numbers.
     place.run(&["submit", "work/ci.yml", "--wait", "--coordinator", &farm.socket]).ended(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
-    Said::of(runs).ended(0).said("the last run was submitted to unix:");
+    Said::of(runs).ended(0).said("the latest run was submitted to unix:");
     place.run(&["submit", "work/ci.yml", "--wait"]).ended(0);
     place.run(&["run", "work/ci.yml"]).ended(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
-    Said::of(runs).ended(0).said("for the farm say `--context ");
+    Said::of(runs).ended(0).said("for the farm, pass `--context ");
     drop(first);
     place.run(&["deny", "agent/a", "--context", "admin.json"]).ended(0);
-    place.run(&named).ended(2).said("access was revoked");
-    place.run(&["allow", "agent/a", "--context", "admin.json"]).ended(0).said("start it again");
+    place.run(&named).ended(2).said("access for this identity was revoked");
+    place.run(&["allow", "agent/a", "--context", "admin.json"]).ended(0).said("restart the agent");
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
 
@@ -101,14 +104,14 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let said = place.run(&[&login[..], &["--name", "ada"]].concat()).ended(0);
     let ada = said.out.trim().to_owned();
     place.run(&[&submit[..], &["ada.json"]].concat()).ended(0);
-    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("it takes an admin");
+    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("only an admin is");
 
     // Eve is an admin, and would stay one.
     place.run(&["deny", "client/eve"]).ended(2).said("--force");
     place.run(&["allow", "client/eve"]).ended(2);
-    place.run(&["token", "revoke", "none"]).ended(2).said("there is no token");
+    place.run(&["token", "revoke", "none"]).ended(2).said("join token `none` not found");
     let leaked = farm.token(&["--role", "admin", "--name", "mallory"]);
-    let said = place.run(&["token", "revoke", &leaked]).ended(0).said("lets nobody in");
+    let said = place.run(&["token", "revoke", &leaked]).ended(0).said("revoked token");
     assert!(!said.out.contains(&leaked), "{said}");
     let login = ["login", "--token", &leaked, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "mallory.json"]].concat()).ended(2);
@@ -117,14 +120,20 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         place.stead(&["submit", "work/gpu.yml", "--wait", "--json", "--context", "ada.json"]);
     let mut waits = waits.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map(Result::unwrap);
-    told.find(|line| line.contains("waits: ")).unwrap();
+    told.find(|line| line.contains("waiting: ")).unwrap();
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
-    assert!(told.any(|line| line.contains("which may go on")));
+    assert!(told.any(|line| line.contains("which may still be in progress")));
     let left = Said::of(waits.wait_with_output().unwrap()).ended(2).json();
     assert_eq!(left["result"], "unknown");
     place.run(&["cancel", left["run"].as_str().unwrap(), "--context", "admin.json"]).ended(0);
-    place.run(&["runs", "--context", "ada.json"]).ended(2).said("access was revoked");
-    place.run(&["bridge", "list", "--context", "ada.json"]).ended(2).said("access was revoked");
+    place
+        .run(&["runs", "--context", "ada.json"])
+        .ended(2)
+        .said("access for this identity was revoked");
+    place
+        .run(&["bridge", "list", "--context", "ada.json"])
+        .ended(2)
+        .said("access for this identity was revoked");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
 
@@ -138,10 +147,19 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["secret", "set", "KEY", "--project", "other", "--from-file", "value"]).ended(0);
     place.run(&["backup", "b"]).ended(0);
     let restore = ["restore", "b", "--data-dir", "restored"];
-    place.run(&[&restore[..], &["--keys", "ada.json"]].concat()).ended(2).said("is no key");
+    place
+        .run(&[&restore[..], &["--keys", "ada.json"]].concat())
+        .ended(2)
+        .said("is not a secrets encryption key");
     place.write("of-another", [7; 32]);
-    place.run(&[&restore[..], &["--keys", "of-another"]].concat()).ended(2).said("opens none");
-    place.run(&[&restore[..], &["--object-store", "work"]].concat()).ended(2).said("not know");
+    place
+        .run(&[&restore[..], &["--keys", "of-another"]].concat())
+        .ended(2)
+        .said("cannot decrypt any secret");
+    place
+        .run(&[&restore[..], &["--object-store", "work"]].concat())
+        .ended(2)
+        .said("has no record of cluster");
     place.run(&restore).ended(0).said("must be set again");
 }
 
@@ -154,16 +172,16 @@ fn a_login_goes_where_the_environment_says_and_leaves_the_one_beside_it_alone() 
         Said::of(place.stead(&words).env("STEADING_CONTEXT", context).output().unwrap())
     };
     // That uses the token up no more than it writes anything.
-    login("ada", "first").ended(2).said("is a folder");
+    login("ada", "first").ended(2).said("is a directory");
     login("ada", "farm.ada").ended(0);
-    assert!(!login("eve", "farm.eve").ended(0).to_string().contains("replaces"));
-    login("eve", "farm.ada.json").ended(2).said("perhaps of another context");
-    login("ada", "farm.ada").ended(2).said("names a login that is there");
+    assert!(!login("eve", "farm.eve").ended(0).to_string().contains("replaced"));
+    login("eve", "farm.ada.json").ended(2).said("may belong to another context file");
+    login("ada", "farm.ada").ended(2).said("points to an existing context file");
     let again = ["login", "--token", &token, "--name", "ada", "--coordinator", &farm.endpoint];
     // As after a login that was cut off.
     std::fs::remove_file(place.path().join("farm.ada")).unwrap();
     let said = place.run(&[&again[..], &["--context", "farm.ada"]].concat()).ended(0);
-    said.said("replaces the login of `ada`, and keeps its key");
+    said.said("replaced the login of `ada` but reused its private key");
 }
 
 #[test]
@@ -178,9 +196,11 @@ fn a_denied_admin_does_not_come_back_by_a_token_of_her_own() {
     login(&farm.token(&["--role", "admin"]), "eve").ended(0);
     let kept = place.run(&["token", "create", "--role", "admin", "--context", "eve"]).ended(0).out;
     place.run(&["token", "list", "--context", "eve"]).ended(0).said("admin:eve");
-    place.run(&["deny", "admin/eve", "--context", "eve"]).ended(2).said("is you");
+    place.run(&["deny", "admin/eve", "--context", "eve"]).ended(2).said("is your own identity");
     place.run(&["deny", "admin/eve", "--coordinator", &farm.socket]).ended(0);
-    login(kept.trim(), "other").ended(2).said("the admin who made this token was denied");
+    login(kept.trim(), "other")
+        .ended(2)
+        .said("the admin who created this join token has since been denied");
     place.run(&["allow", "admin/eve", "--coordinator", &farm.socket]).ended(0);
     login(kept.trim(), "other").ended(0);
 }
@@ -198,7 +218,7 @@ fn a_coordinator_of_one_farm_says_that_it_does_not_use_the_token_of_another() {
     let child = again.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(child.id().cast_signed());
     crate::support::wait_for(child, &["listening on"], || kill(pid, Signal::SIGKILL).unwrap())
-        .said("start on an empty directory");
+        .said("start with an empty data directory");
 }
 
 #[test]
@@ -216,7 +236,7 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
     // Who is not wanted any more is not let in so, nor whose name another key has.
     farm.let_end(&identity);
     place.run(&["deny", &ada, "--coordinator", &farm.socket]).ended(0);
-    place.run(&["runs"]).ended(2).said("access was revoked");
+    place.run(&["runs"]).ended(2).said("access for this identity was revoked");
     place.run(&["allow", &ada, "--coordinator", &farm.socket]).ended(0);
     let token = farm.token(&["--role", "client", "--name", "ada"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
@@ -252,8 +272,12 @@ fn an_expired_certificate_is_not_blamed_while_the_farm_is_down() {
     farm.let_end(&farm.place.path().join("config/steading/context.identity"));
     farm.coordinators.clear();
     // One that is not tried again.
-    let said = farm.place.run(&["issuer", "remove", "ci"]).ended(3).said("does not answer");
-    assert!(!said.err.contains("may have been done"), "{said}");
+    let said = farm
+        .place
+        .run(&["issuer", "remove", "ci"])
+        .ended(3)
+        .said("the coordinator is not responding");
+    assert!(!said.err.contains("may have been applied"), "{said}");
     assert!(!said.err.contains("certificate") && !said.err.contains("stead login"), "{said}");
 }
 
@@ -276,7 +300,7 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     let token = farm.token(&["--role", "admin", "--name", "root"]);
     let others = joined.join(",");
     let login = ["login", "--token", &token, "--coordinator", &others, "--context", "c.json"];
-    farm.place.run(&login).ended(0).said("logged in as `root`, to 3 coordinators");
+    farm.place.run(&login).ended(0).said("logged in as `root` to a farm with 3 coordinators");
     let context = std::fs::read_to_string(farm.place.path().join("c.json")).unwrap();
     assert!(context.contains(&format!("{first:?}")), "it learns of the third: {context}");
     farm.place.run(&["token", "list", "--context", "c.json"]).ended(0).said("root");
@@ -312,11 +336,14 @@ fn a_coordinator_that_waits_for_others_stops_when_it_is_told_to() {
         .unwrap();
     let mut lines = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
     let process = Running(process);
-    assert!(lines.any(|line| line.contains("not admitted yet")), "it does not wait");
+    assert!(lines.any(|line| line.contains("not admitted to the cluster yet")), "it does not wait");
     let pid = Pid::from_raw(i32::try_from(process.0.id()).unwrap());
     kill(pid, Signal::SIGTERM).unwrap();
     // At once, without another word about the others.
-    assert!(!lines.any(|line| line.contains("no coordinator of the group answers")), "it waits on");
+    assert!(
+        !lines.any(|line| line.contains("cannot reach any coordinator of the cluster")),
+        "it waits on"
+    );
     assert_eq!(process.status(), Some(130));
     assert!(!place.path().join("s").exists(), "its socket is left");
 }

@@ -103,7 +103,7 @@ fn behind_a_long_job_only_three_have_leases_though_short_ones_came_before() {
         command.arg("--verbose").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(child.id().try_into().unwrap());
     let mut explained = String::new();
-    let told = |said: &str| said.matches("the one agent that could run it is full").count();
+    let told = |said: &str| said.matches("the only matching agent is busy").count();
     let ask = || {
         // The end of a short one may be on its way, or the lease that follows it.
         let began = Instant::now();

@@ -80,7 +80,7 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     kill(Pid::from_raw(watch.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     let left = Said::of(watch.wait_with_output().unwrap()).ended(130).json();
     assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
-    assert!(std::io::read_to_string(told).unwrap().contains("leaves the run alone"));
+    assert!(std::io::read_to_string(told).unwrap().contains("stopped watching; to cancel the run"));
     pasted(&place, &ask("cancel 2 --reason enough", 0)[0]["next"][0])
         .ended(1)
         .said("cancelled: enough");
@@ -88,11 +88,11 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
 
     let unknown = ask("runs --project nope", 2)[0]["error"].to_string();
     assert!(
-        unknown.starts_with("\"there is no project `nope`: `stead project add nope"),
+        unknown.starts_with("\"project `nope` not found: run `stead project add nope"),
         "{unknown}"
     );
     let unknown = &ask("watch 9", 2)[0];
-    assert_eq!(unknown["error"], "run-9 is not known here");
+    assert_eq!(unknown["error"], "run-9 not found");
     let unknown = &ask("release show x", 2)[0];
     let offered = unknown["error"].as_str().unwrap().split('`').nth(3).unwrap();
     pasted(&place, &offered.into()).ended(0).said("no releases");
@@ -111,7 +111,10 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     assert!(
         ["file", "keys"].iter().all(|it| place.path().join(backup[it].as_str().unwrap()).exists())
     );
-    place.run(&[&["backup", "no/kept"], &at[..]].concat()).ended(2).said("no folder `no`");
+    place
+        .run(&[&["backup", "no/kept"], &at[..]].concat())
+        .ended(2)
+        .said("directory `no` does not exist");
     run("project add default");
     for (grant, changed) in [
         ("ada run --project default", true),
@@ -155,7 +158,10 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     );
 
     let alone = |words: &str| place.run(&Vec::from_iter(words.split(' '))).ended(0).json();
-    place.run(&["recover", "--data-dir", "none", "--show"]).ended(2).said("holds no coordinator");
+    place
+        .run(&["recover", "--data-dir", "none", "--show"])
+        .ended(2)
+        .said("is not a coordinator's data directory");
     let restored = alone("restore kept --keys kept.keys --data-dir new --json");
     is_as_told(&restored, "`restore`, `recover`");
     assert_eq!([&restored["from_cluster"], &restored["held"]], [&backup["cluster"], &json!(true)]);
@@ -194,7 +200,7 @@ fn a_drain_is_not_said_to_have_gone_well_where_its_agent_dies_or_is_removed_with
             };
             let drained = wait_for(drain, &["1 job left"], end);
             run("cancel 1");
-            drained.ended(3).said("may have been cut off");
+            drained.ended(3).said("may have been interrupted");
         });
     }
 }
@@ -281,7 +287,7 @@ fn no_run_is_retried_within_another_and_who_watches_one_that_is_killed_keeps_its
         std::io::BufRead::read_line(&mut told, &mut String::new()).unwrap();
         kill(process, Signal::SIGKILL).unwrap();
         assert!(!listed.ended(0).out.contains("retry"));
-        retried.ended(2).said("a `stead run` goes on here");
+        retried.ended(2).said("a `stead run` is in progress here");
         let left = end(watch).ended(3).json();
         assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
         pasted(&place, &left["next"][0]).ended(1).said("run-2: cancelled");
@@ -349,7 +355,7 @@ fn verbs_of_a_farm_are_answered_by_a_state_that_is_named() {
     place.run(&["run", "p.yml", "--data-dir", "data"]).ended(0);
     for words in ["bridge remove none", "bridge runner none p.yml"] {
         let words = Vec::from_iter(words.split(' ').chain(["--data-dir", "data"]));
-        place.run(&words).ended(2).said("no bridge");
+        place.run(&words).ended(2).said("bridge `none` not found");
     }
 }
 
@@ -367,11 +373,11 @@ fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
     std::fs::remove_dir_all(place.path().join("data/coordinator/cas")).unwrap();
     ask(&["search", "nothing"]).ended(3).said("were not searched");
     ask(&["search", "nothing", "--ref", "main"]).ended(3);
-    let gone = ask(&["watch", "1"]).ended(0).said("its result cannot be read").json();
+    let gone = ask(&["watch", "1"]).ended(0).said("cannot read the job's result").json();
     assert_eq!([&gone["unread"], &gone["annotations"]], [&json!(["job-1"]), &json!([])]);
-    ask(&["summary", "1"]).ended(3).said("no result of 1 job any more");
+    ask(&["summary", "1"]).ended(3).said("the results of 1 job are no longer stored");
     std::fs::remove_dir_all(place.path().join("data/coordinator/logs")).unwrap();
-    place.run(&["logs", "1", "--data-dir", "data"]).ended(3).said("lost from the store");
+    place.run(&["logs", "1", "--data-dir", "data"]).ended(3).said("is missing from the store");
     place.run(&["logs", "1", "a", "--step", "1", "--data-dir", "data"]).ended(3);
 }
 
@@ -393,7 +399,7 @@ fn a_log_of_which_one_step_is_gone_does_not_pass_for_whole() {
             .unwrap()
             .success()
     );
-    ask(&["logs", "1"]).ended(3).said("1\n2\n3\n").said("the log of a step was removed");
+    ask(&["logs", "1"]).ended(3).said("1\n2\n3\n").said("a step's log is no longer available");
     ask(&["logs", "1", "a", "--step", "2"]).ended(3);
     ask(&["logs", "1", "a", "--step", "1"]).ended(0);
 }

@@ -71,9 +71,9 @@ fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
     place.run(&["run", "p.yml"]).ended(1);
     assert!(!place.path().join(".steading/state/agent/kept").exists());
     let said = place.run(&["run", "p.yml", "--keep"]).ended(1);
-    place.run(&["retry"]).ended(1).said("for a shell in the workspace of `a`: ");
+    place.run(&["retry"]).ended(1).said("to open a shell in the workspace of `a`, run: ");
     let (_, enter) =
-        said.out.split_once("for a shell in the workspace of `a`: ").expect("it says so");
+        said.out.split_once("to open a shell in the workspace of `a`, run: ").expect("it says so");
     // The next job of that place does not take them.
     place.run(&["run", "p.yml"]).ended(1);
     let mut shell = Command::new(enter.lines().next().unwrap());
@@ -117,7 +117,7 @@ fn a_step_changes_the_machine_only_if_it_may() {
         command.env("PATH", path).env("HOME", place.path()).current_dir(place.path());
         Said::of(command.uid(65534).gid(65534).output().unwrap())
     };
-    run("one", &[]).ended(1).said("run it with --sudo");
+    run("one", &[]).ended(1).said("pass --sudo to allow it");
     run("two", &["--sudo"]).ended(0).said("| did it");
     // ssh and Java do not ask HOME.
     write(&place, "eval \"[ ~$(id -un) = $HOME ]\" && echo at home");
@@ -138,7 +138,7 @@ fn a_job_that_fills_the_disk_runs_once_and_says_so() {
     let said = place.run(&["run", "p.yml", "--verbose", "--data-dir", "disk/state"]);
     let logged = place.run(&["logs", "1", "--data-dir", "disk/state"]);
     Command::new("umount").arg(&disk).status().unwrap();
-    let said = said.ended(1).said("No space left on device").said("this job had");
+    let said = said.ended(1).said("No space left on device").said("this job was using");
     assert_eq!(said.out.matches("| it begins").count(), 1, "{said}");
     logged.said("No space left on device");
 }
@@ -293,7 +293,8 @@ fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
     let place = Place::empty();
     write(&place, "true");
     place.write("data/coordinator/seal.key", "no key");
-    let said = place.run(&["run", "p.yml", "--data-dir", "data"]).ended(3).said("key for secrets");
+    let said =
+        place.run(&["run", "p.yml", "--data-dir", "data"]).ended(3).said("secrets encryption key");
     assert!(place.path().join("data/agent/work").is_dir(), "it had begun: {said}");
     assert!(!place.path().join("data/agent/work/RUNNING").exists(), "{said}");
 }

@@ -23,13 +23,13 @@ fn a_job_that_waits_is_told_of_and_holds_up_no_other_log() {
     let run = |words: &[&str]| Said::of(stead(words).output().unwrap());
     run(&["submit", "p.yml"]).ended(0);
     for name in ["last", "The end"] {
-        run(&["logs", "1", name]).ended(0).said("it waits for the jobs that it needs: g");
+        run(&["logs", "1", name]).ended(0).said("waiting for the jobs it needs: g");
     }
-    run(&["logs", "1", "lost"]).ended(2).said("has no job `lost`");
+    run(&["logs", "1", "lost"]).ended(2).said("job `lost` not found");
     run(&["logs", "-f", "1", "never"]).ended(0).said("no step has run");
     let logs = stead(&["logs", "-f", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let said = wait_for(logs.unwrap(), &["hello"], || drop(run(&["cancel", "1"]).ended(0)));
-    said.ended(0).said("`g` waits: ");
+    said.ended(0).said("`g` is waiting: ");
 }
 
 #[test]
@@ -47,8 +47,8 @@ fn a_caller_stands_for_the_jobs_that_it_calls() {
     for verb in ["logs", "explain"] {
         place.run(&[verb, "1", "call"]).ended(0).said("call / t").said("call / u");
     }
-    place.run(&["run", "--job", "t"]).ended(0).said("it runs without a caller");
-    place.run(&["tests"]).ended(0).said("of a run with --job");
+    place.run(&["run", "--job", "t"]).ended(0).said("running the reusable workflow on its own");
+    place.run(&["tests"]).ended(0).said("or a run with --job");
     let said = place.run(&["logs", "-f", "1", "job-1"]).ended(0).said("one");
     assert!(!said.out.contains("==="), "one that is called is no call: {said}");
 }
@@ -64,9 +64,11 @@ fn a_called_job_that_is_to_come_is_known_and_so_is_a_caller_with_legs_by_its_nam
     place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
     let run = |words: &[&str]| place.run(&[words, &["--coordinator", &farm.endpoint]].concat());
     run(&["submit"]).ended(0);
-    run(&["logs", "1", "call/u"]).ended(0).said("it has not called such a job so far");
-    assert!(!run(&["explain", "1", "call/t"]).ended(0).out.contains("so far"));
-    run(&["logs", "1", "Deploy"]).ended(0).said("it has no log: no step has run");
+    run(&["logs", "1", "call/u"]).ended(0).said("has not created a matching job yet");
+    assert!(
+        !run(&["explain", "1", "call/t"]).ended(0).out.contains("has not created a matching job")
+    );
+    run(&["logs", "1", "Deploy"]).ended(0).said("the job has no log because no step has run");
 }
 
 #[test]

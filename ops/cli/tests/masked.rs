@@ -89,8 +89,8 @@ jobs:
         x-steading: {cache: true}
 ",
     );
-    run(&place).ended(0).said("it writes outside of the workspace");
-    let said = run(&place).ended(0).said("it writes outside of the workspace");
+    run(&place).ended(0).said("the step writes outside the workspace");
+    let said = run(&place).ended(0).said("the step writes outside the workspace");
     assert!(!format!("{}{}", said.out, said.err).contains("at-tok-"), "{said}");
 }
 
@@ -133,7 +133,7 @@ jobs:
         x-steading: {cache: {inputs: [], outputs: [out]}}
 ",
     );
-    run(&place).ended(1).said("42949672960 bytes, at most");
+    run(&place).ended(1).said("42949672960 bytes, the limit is");
 }
 
 #[test]

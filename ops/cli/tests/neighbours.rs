@@ -36,12 +36,13 @@ fn jobs_that_name_one_port_take_turns_at_it() {
     );
     let mut run = legs(&place, &steps);
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let said = wait_for(child, &[&format!("Wait for port {port} … another job has it")], || {
-        let why = format!(": Wait for port {port} (another job has it)");
-        place.run(&["explain", "--data-dir", "data"]).ended(0).said(&why);
-        std::fs::write(&gate, "").unwrap();
-    });
-    let said = said.ended(0).said(&format!("uses port {port}"));
+    let said =
+        wait_for(child, &[&format!("Wait for port {port} … waiting for another job")], || {
+            let why = format!(": Wait for port {port} (waiting for another job)");
+            place.run(&["explain", "--data-dir", "data"]).ended(0).said(&why);
+            std::fs::write(&gate, "").unwrap();
+        });
+    let said = said.ended(0).said(&format!("is using port {port}"));
     let kept = place.run(&["logs", "--data-dir", "data"]).ended(0).out;
     assert_eq!(kept.matches("is done\n").count(), 2, "{said}");
     assert_eq!(kept.matches("another job on this machine").count(), 1, "{kept}");
@@ -50,7 +51,7 @@ fn jobs_that_name_one_port_take_turns_at_it() {
 #[test]
 fn a_job_that_waits_for_the_same_step_of_another_says_so() {
     let place = Place::empty();
-    if !place.run(&["doctor"]).out.contains("has    isolation") {
+    if !place.run(&["doctor"]).out.contains("found    isolation") {
         return println!("skipped: without isolation each job executes its steps");
     }
     let step = "{run: sleep 600, x-steading: {cache: {inputs: [], outputs: []}}}";
@@ -61,7 +62,7 @@ fn a_job_that_waits_for_the_same_step_of_another_says_so() {
     let mut run = place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2"]);
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(child.id().try_into().unwrap());
-    let waits = ["… waits for the same step of another job"];
+    let waits = ["… waiting for the same step in another job"];
     wait_for(child, &waits, || kill(pid, Signal::SIGINT).unwrap()).ended(130);
 }
 
@@ -78,9 +79,9 @@ fn a_server_at_a_port_that_no_step_names_is_warned_of_where_another_job_ran() {
         format!("      - uses: actions/checkout@v4\n      - run: cc server.c; ./a.out; {then}")
     };
     let said = Said::of(legs(&place, &steps(&meet)).output().unwrap()).ended(0);
-    assert_eq!(said.out.matches("its server had port 9").count(), 2, "{said}");
+    assert_eq!(said.out.matches("this job's server listened on port 9").count(), 2, "{said}");
     let alone = Said::of(legs(&place, &steps("")).args(["--matrix", "leg=a"]).output().unwrap());
-    assert!(!alone.ended(0).out.contains("its server had port"));
+    assert!(!alone.ended(0).out.contains("this job's server listened on port"));
 }
 
 #[test]
@@ -143,13 +144,13 @@ fn an_agent_that_is_drained_gives_back_the_job_that_waits_for_a_port() {
     place.write("p.yml", format!("on: push\njobs:\n  it: {job}"));
     let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
     let child = submit.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let said = wait_for(child, &["another job has it"], || {
+    let said = wait_for(child, &["waiting for another job"], || {
         let agent = run(&["agents", "--json"]).ended(0).json()["name"].clone();
         let agent = agent.as_str().unwrap();
         run(&["agent", "drain", agent]).ended(0);
         let mut watch = place.stead(&["watch", "1", "--coordinator", &farm.endpoint]);
         let watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        wait_for(watch, &["another attempt is made"], || {
+        wait_for(watch, &["  retrying"], || {
             run(&["agent", "uncordon", agent]).ended(0);
             std::fs::write(&gate, "").unwrap();
         });

@@ -55,7 +55,9 @@ fn what_one_may_not_read_of_a_source_is_named() {
     let folder = command.output().unwrap();
     set("volume", 0o755);
     Said::of(file).ended(2).said("volume/rows").said(".gitignore");
-    Said::of(folder).ended(0).said("left out of the source: 'volume/'");
+    Said::of(folder)
+        .ended(0)
+        .said("omitted from the source snapshot: cannot open directory 'volume/'");
 }
 
 #[test]
@@ -63,7 +65,7 @@ fn a_variable_that_is_too_long_for_linux_is_named() {
     let place = Place::empty();
     let steps = "{run: 'printf CHANGED=%0200000d 0 >> $GITHUB_ENV'}, {run: 'true'}";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
-    place.run(&["run", "p.yml"]).ended(1).said("the variable `CHANGED` has more");
+    place.run(&["run", "p.yml"]).ended(1).said("variable `CHANGED` exceeds the Linux limit");
 }
 
 #[test]
@@ -74,7 +76,7 @@ fn who_asks_for_json_gets_it_when_the_verb_fails_too() {
     for (words, code, want) in [
         (&["token", "list", "--coordinator", "nonsense://x"][..], 2, "nonsense://x"),
         (&["run", "bad.yml"], 2, "bad.yml:2:11: `runs-on` is missing"),
-        (&["run", "p.yml", "--data-dir", "p.yml/state"], 3, "cannot make the state"),
+        (&["run", "p.yml", "--data-dir", "p.yml/state"], 3, "cannot create the state directory"),
     ] {
         let said = place.run(&[words, &["--json"]].concat()).ended(code).json();
         assert!(said["error"].as_str().unwrap().contains(want), "{said}");
@@ -100,7 +102,7 @@ jobs:
     assert_eq!(said.out.matches('✓').count(), 1, "one line a job: {said}");
     place.run(&["explain", "1", "flaky"]).ended(0).said("flaky  failure, attempt 1");
     place.run(&run).ended(1);
-    place.run(&["retry", "1"]).ended(2).said("only the last `stead run`");
+    place.run(&["retry", "1"]).ended(2).said("it is not the latest local run");
     let before_ms = steading_base::now_ms();
     place.run(&["retry", "2"]).ended(0).said("✓ flaky").said("run-2: success");
     let first = &place.run(&["explain", "2", "flaky", "--json"]).json()["attempts"][0];
@@ -125,10 +127,13 @@ jobs:
       - {run: test -e Makefile, x-steading: {cache: {inputs: [src], outputs: ['?x']}}}
 ",
     );
-    let said = place.run(&["run", "p.yml"]).ended(1).said("it sees only its `inputs`: [src]");
-    assert!(!said.out.contains("executed again"), "{said}");
+    let said = place
+        .run(&["run", "p.yml"])
+        .ended(1)
+        .said("a cached step can read only its `inputs`: [src]");
+    assert!(!said.out.contains("cache miss"), "{said}");
     place.write("src/a.c", "two");
-    let why = "step 2 Copy: executed again, because the input `src/a.c` changed";
+    let why = "step 2 Copy: cache miss: the input `src/a.c` changed";
     place.run(&["run", "p.yml"]).ended(1).said(why);
     place.run(&["explain", "2"]).ended(0).said(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
@@ -138,7 +143,7 @@ jobs:
     place.run(&["logs"]).said("--- step 2 Copy (cached)");
     place.run(&["explain"]).said("\n  cached: Copy");
     place.write("src/b.c", "");
-    place.run(&["run", "p.yml"]).ended(1).said("because the input `src/b.c` changed");
+    place.run(&["run", "p.yml"]).ended(1).said("cache miss: the input `src/b.c` changed");
 }
 
 #[test]
@@ -172,7 +177,7 @@ jobs:
       - run: echo left $(find t -type f | LC_ALL=C sort)
 ",
     );
-    for told in ["no file is among its inputs for `none`", "1 cached"] {
+    for told in ["no files match `none` in `inputs`", "1 cached"] {
         let said = place.run(&["run", "p.yml", "-v"]).ended(0);
         said.said(told).said("| left t/data.out t/data.same t/data/x\n");
     }
@@ -196,7 +201,7 @@ jobs:
       - run: echo left $(find t ! -type d -printf '%P:%y\\n' | LC_ALL=C sort)
 ",
     );
-    for told in ["is a link to `real`", "1 cached"] {
+    for told in ["is a symlink to `real`", "1 cached"] {
         let said = place.run(&["run", "p.yml", "-v"]).ended(0);
         said.said(told).said("| left a:f data.o:f data.py:l data.so:l p/data/x:f\n");
     }
@@ -207,11 +212,11 @@ fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
     place.write(".steading/overlay.yaml", "");
-    place.run(&["lint", "p.yml"]).ended(0).said("name it `.steading/overlay.yml`");
+    place.run(&["lint", "p.yml"]).ended(0).said("rename it to `.steading/overlay.yml`");
     let said = place.run(&["run", "p.yml", "--ref", "origin/main"]).ended(0);
-    said.said("name it `.steading/overlay.yml`").said("`--ref main`");
+    said.said("rename it to `.steading/overlay.yml`").said("`--ref main`");
     place.write(".steading/overlay.yml", "p.yaml: {retry: 1}");
-    place.run(&["run", "p.yml"]).ended(0).said("there is no workflow `p.yaml`");
+    place.run(&["run", "p.yml"]).ended(0).said("workflow `p.yaml` not found");
 }
 
 #[test]
@@ -228,7 +233,7 @@ fn who_misses_a_tag_is_told_how_to_get_it() {
     place.run(&["run", "p.yml"]).ended(1).said("`fetch-tags: true`");
     place.replace("p.yml", "false", "true");
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("a | v1.0\n");
-    said.said("a | checked out 1 file, with its last commit");
+    said.said("a | Checked out 1 file with the latest commit");
 }
 
 #[test]
@@ -237,7 +242,7 @@ fn who_cannot_reach_an_action_is_told_where_else_it_may_be() {
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{uses: some/one@v1}]}}");
     let nowhere = format!("*={}", place.path().join("nowhere").display());
     let said = Said::of(place.stead(&["run", "p.yml", "--actions", &nowhere]).output().unwrap());
-    said.said("hint: `--actions PATTERN=PLACE`").said("whole log: stead logs run-1 a");
+    said.said("hint: pass `--actions PATTERN=SOURCE`").said("full log: stead logs run-1 a");
 }
 
 #[test]
@@ -247,14 +252,14 @@ fn a_reason_that_was_cut_shows_that_and_explain_means_the_newest_run() {
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     place.run(&["run", "p.yml"]).ended(1);
     place.run(&["retry", "1"]).ended(1);
-    place.run(&["explain"]).ended(0).said("the newest is run-1").said("…\n");
+    place.run(&["explain"]).ended(0).said("using run-1, the latest run").said("…)\n");
 }
 
 #[test]
 fn a_pipeline_in_a_pipe_is_not_said_to_be_missing() {
     let place = Place::empty();
     let said = place.stead(&["run", "/dev/stdin"]).stdin(Stdio::piped()).output().unwrap();
-    Said::of(said).ended(2).said("not read from a pipe");
+    Said::of(said).ended(2).said("cannot be read from a pipe");
 }
 
 #[test]
@@ -266,7 +271,7 @@ fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
     run.env("XDG_CACHE_HOME", place.path().join("new")).stdout(Stdio::null());
     let mut run = run.stderr(Stdio::piped()).spawn().unwrap();
     let mut told = BufReader::new(run.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(told.any(|line| line.contains("on a machine reads its tools")));
+    assert!(told.any(|line| line.contains("on a machine scans the installed tools")));
     kill(Pid::from_raw(run.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
     told.for_each(drop);
     run.wait().unwrap();
@@ -300,10 +305,10 @@ fn a_job_that_is_skipped_says_why() {
     let said = place.run(&["run", "p.yml"]).ended(1);
     said.said("- test  skipped: it needs `build`, which failed")
         .said("- lint  skipped: it needs `build`, which failed")
-        .said("- tell  skipped: `build` failed, and that counts however far back")
+        .said("- tell  skipped: it indirectly needs `build`, which failed")
         .said("- both  skipped: it needs `build`, which failed")
         .said("- asks  skipped: its `if` is false: `needs.test.outputs.x`")
-        .said("- mend  skipped: it needs `build`, which failed; its `if` counts then only with")
+        .said("- mend  skipped: it needs `build`, which failed; to run it anyway, add `always()`")
         .said("- last  skipped: its `if` is false: `github.job` is");
 }
 
@@ -341,7 +346,7 @@ fn an_overlay_that_names_no_workflow_is_not_passed_over_in_silence() {
     for verb in
         [&["run", "-j", "a"][..], &["run"], &["lint"], &["lint", "ci.yml"], &["lint", overlay]]
     {
-        place.run(verb).ended(0).said("overlay.yml:1:1: `jobs` is no workflow's file");
+        place.run(verb).ended(0).said("overlay.yml:1:1: `jobs` is not a workflow file");
     }
     place.write(".github/workflows/other.yml", format!("on: push\n{job}\n"));
     assert_eq!(place.run(&["lint"]).ended(0).out.matches("warning:").count(), 1);
@@ -352,7 +357,10 @@ fn an_overlay_that_names_no_workflow_is_not_passed_over_in_silence() {
 #[test]
 fn a_monitor_does_not_wait_for_the_restart_of_a_farm_that_is_down() {
     let (place, begun) = (Place::empty(), std::time::Instant::now());
-    place.run(&["status", "--coordinator", "unix:/nowhere"]).ended(3).said("is it running");
+    place
+        .run(&["status", "--coordinator", "unix:/nowhere"])
+        .ended(3)
+        .said("check that the coordinator is running");
     assert!(begun.elapsed().as_secs() < 20, "as long as other verbs");
 }
 
@@ -364,7 +372,7 @@ fn a_job_that_fails_says_which_of_its_secrets_were_empty() {
     let step = format!("{{env: {env}, run: 'test -n \"$A$PASS\"'}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let run = ["run", "p.yml", "--secret", "GIVEN=something"];
-    place.run(&run).ended(1).said("that were empty: KEY (`--secret NAME` gives one");
+    place.run(&run).ended(1).said("that were empty: KEY (pass `--secret NAME`");
     let said = place.run(&[&run[..], &["--env", "PASS=1"]].concat()).ended(0);
     assert!(!said.out.contains("empty"), "{said}");
 }
@@ -382,7 +390,7 @@ fn commands_that_are_offered_mean_this_run_though_a_farm_is_named() {
     place.run(&["artifacts", "get", "1", "--dir", "out"]).ended(0).said("run-1 has no artifacts");
     let farm = crate::farm::Farm::start();
     let asked = place.run(&["logs", "1", "--coordinator", &farm.endpoint]);
-    asked.ended(2).said("for those of `stead run` say `--data-dir");
+    asked.ended(2).said("for local runs, pass `--data-dir");
 }
 
 #[test]
@@ -393,7 +401,7 @@ fn why_the_farm_could_not_run_a_step_is_said_once() {
         place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, {job}}}}}"));
         let run = place.stead(&["run", "p.yml"]).env("DOCKER_HOST", "unix:///nowhere").output();
         let said = Said::of(run.unwrap()).ended(1);
-        assert_eq!(said.out.matches("wants a container").count(), 1, "{said}");
+        assert_eq!(said.out.matches("cannot start the job's containers").count(), 1, "{said}");
     }
 }
 
@@ -413,11 +421,11 @@ jobs:
         .ended(1)
         .said("\n    beside\n    waits for db\n")
         .said("\n    own\n    waits for db\n")
-        .said("whole log: stead logs");
+        .said("full log: stead logs");
     let failed = &place.run(&["watch", "1", "--json"]).json()["failures"][0];
     assert_eq!([&failed["class"], &failed["steps"][1]["name"]], ["timeout", "Ask"]);
     place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
-    let again = place.run(&["retry"]).said("2 steps (before the retry)\n");
+    let again = place.run(&["retry"]).said("2 steps (from before the retry)\n");
     assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");
 }
 
@@ -427,7 +435,7 @@ fn the_payload_of_a_pull_request_is_not_played_as_a_push() {
     place.write("p.yml", "on: [push, pull_request]\njobs: {a: {runs-on: host, steps: [run: ':']}}");
     place.write("pr.json", r#"{"number": 1, "pull_request": {}}"#);
     let run = ["run", "p.yml", "--event-payload", "pr.json", "--event", "pull_request"];
-    place.run(&run[..4]).ended(2).said("as by --event pull_request");
+    place.run(&run[..4]).ended(2).said("with `--event pull_request`");
     place.run(&run).ended(0);
 }
 

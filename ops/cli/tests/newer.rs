@@ -45,7 +45,7 @@ fn a_checkouts_settings_are_plain_and_have_no_token_where_that_wish_comes_to_not
 
 #[test]
 fn a_forks_code_is_checked_out_beside_the_secrets_of_its_target_only_where_that_is_said() {
-    const REFUSED: &str = "is the code of a fork's pull request";
+    const REFUSED: &str = "refusing to check out fork pull request code";
     let (place, commit) = (Place::empty(), "a".repeat(40));
     for (event, from, with, is_refused) in [
         ("pull_request_target", 2, "repository: Eve/web".to_owned(), true),

@@ -24,7 +24,7 @@ fn an_agent_is_ready_while_a_coordinator_knows_it() {
     agent.is_ready(true, "ok");
     coordinator.child.kill().unwrap();
     coordinator.child.wait().unwrap();
-    agent.is_ready(false, "no coordinator has a session with it");
+    agent.is_ready(false, "not connected to a coordinator");
     // It does not help to start the agent again.
     assert_eq!(agent.get("/healthz"), (200, "ok\n".to_owned()));
     let coordinator = Served::coordinator(&place);
@@ -44,10 +44,10 @@ fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folde
     while coordinator.get("/readyz").0 != 503 {
         assert!(Instant::now() < until);
     }
-    assert!(coordinator.get("/readyz").1.contains("its object store cannot be used"));
+    assert!(coordinator.get("/readyz").1.contains("the object store is unusable"));
     let status = || place.run(&["status", "--coordinator", &at]).out;
     assert!(
-        status().contains("may take no runs, for its object store cannot be used"),
+        status().contains("may be unable to accept runs: the object store is unusable"),
         "{}",
         status()
     );
@@ -144,7 +144,8 @@ fn a_coordinator_starts_with_no_recovery_key_but_a_public_one() {
     let place = Place::empty();
     let words =
         "coordinator --data-dir data --listen unix:s --backup-store b --recovery-key-file key";
-    for (label, why) in [("PRIVATE", "is to be kept elsewhere"), ("PUBLIC", "is no RSA key")] {
+    for (label, why) in [("PRIVATE", "must be stored elsewhere"), ("PUBLIC", "expected an RSA key")]
+    {
         place.write(
             "key",
             format!("-----BEGIN {label} KEY-----\nAAAA\n-----END {label} KEY-----\n"),

@@ -37,7 +37,10 @@ fn it_needs_no_checkout_and_is_not_what_a_step_has_put_into_the_workspace() {
     check_order(&said, &lines.map(|it| format!("| {it}\n")).each_ref().map(String::as_str));
     assert_eq!(said.out.matches("| I am the source\n").count(), 2, "{said}");
 
-    forge.run_job("steps: [uses: $/greeet]").ended(1).said("`$/greeet` has no `action.yml`");
+    forge
+        .run_job("steps: [uses: $/greeet]")
+        .ended(1)
+        .said("cannot find `action.yml`, `action.yaml` or `Dockerfile` in `$/greeet`");
 }
 
 #[test]
@@ -110,7 +113,11 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     forge.run_job(&format!("steps: [uses: me/lint@{later}]")).ended(0).said("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
     // Git takes the first by name, which that one would be.
-    forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("fetched").said("| of 26.6.0.\n");
+    forge
+        .run_job("steps: [uses: me/lint@26.7.0]")
+        .ended(0)
+        .said(", downloaded")
+        .said("| of 26.6.0.\n");
     // Nor is one that is no text, and it hinders no other.
     let tags = forge.place.path().join("forge/me/lint/.git/refs/tags");
     std::fs::write(tags.join(OsStr::from_bytes(b"26\xff8")), format!("{later}\n")).unwrap();
@@ -132,7 +139,7 @@ fn who_gives_the_token_of_another_forge_hears_where_actions_take_it() {
     {
         git(&place, &["config", "remote.origin.url", origin]);
         let said = place.run(&["run", "ci.yml", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
-        assert_eq!(said.err.contains("take GITHUB_TOKEN to github.com"), warns, "{said}");
+        assert_eq!(said.err.contains("send GITHUB_TOKEN to github.com"), warns, "{said}");
     }
 }
 
@@ -193,7 +200,7 @@ fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
         &["| I am the locked tool\n", "| I am the locked library\n", "| I am the moved library\n"],
     );
     // As git tells of a link.
-    run("../../elsewhere.lock").ended(2).said("it is no mapping");
+    run("../../elsewhere.lock").ended(2).said("the lock file must be a mapping");
 }
 
 fn says(who: &str, more: &str) -> String {

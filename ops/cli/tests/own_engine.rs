@@ -174,7 +174,7 @@ fn an_engine_ends_with_its_agent() {
 fn a_container_has_the_memory_of_its_job() {
     let Some(farm) = Farm::new() else { return };
     let doctor = farm.place.run(&["doctor"]).out;
-    if !doctor.contains("has    control groups  for memory") {
+    if !doctor.contains("found    control groups  memory, CPU") {
         return println!("skipped: there are no control groups here");
     }
     farm.place.write("src/a", "");
@@ -186,5 +186,5 @@ fn a_container_has_the_memory_of_its_job() {
       - run: busybox tail /dev/zero
 ";
     let said = Said::of(farm.submit(jobs).output().unwrap()).ended(1);
-    said.said("out of memory: the job may use 512 MiB");
+    said.said("out of memory: the job exceeded its limit of 512 MiB");
 }

@@ -39,18 +39,17 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     assert_eq!(run(&["--matrix", "os=b", "--matrix", "n=2"]).1, "builds b2, deploys, tests");
     let (said, did) = run(&["--job", "test", "--matrix", "os=c"]);
     assert_eq!(did, "");
-    said.ended(2).said("no leg has `os=c`; there is `os=a`, `os=b`");
-    run(&["--job", "tests"])
-        .0
-        .ended(2)
-        .said("there is no job `tests`; it has `build`, `test`, `deploy`");
-    run(&["--matrix", "os"]).0.ended(2).said("write --matrix KEY=VALUE");
+    said.ended(2).said("no matrix job has `os=c`; available: `os=a`, `os=b`");
+    run(&["--job", "tests"]).0.ended(2).said(
+        "job `tests` not found (did you mean `test`?); the workflow has `build`, `test`, `deploy`",
+    );
+    run(&["--matrix", "os"]).0.ended(2).said("use --matrix KEY=VALUE");
     place.replace("ci.yml", "needs: build", "needs: build\n    strategy: {matrix: {p: [v: 1]}}");
     let (said, did) = run(&["--matrix", "p.v=2"]);
-    assert_eq!(did, "", "{}", said.ended(2).said("there is `p.v=1`"));
+    assert_eq!(did, "", "{}", said.ended(2).said("available: `p.v=1`"));
     // Known only once `build` has ended.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
-    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("there is `p.v=success`");
+    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("available: `p.v=success`");
     for slip in [&["p.v=2"][..], &["p.v=success", "--matrix", "p.v=2"]] {
         let (said, did) = run(&[&["--matrix"], slip].concat());
         assert!(!did.contains("tests") && !did.contains("deploys"), "{said}");
@@ -60,7 +59,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
         run(&["--matrix", "p.v=success", "--matrix", "os=b", "--matrix", "n=2"]).1,
         "builds b2, deploys, tests"
     );
-    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no leg has a `so`");
+    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no matrix has the key `so`");
 }
 
 #[test]
@@ -73,42 +72,55 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     write("ci", "push", "test");
     write("docs", "pull_request", "links");
     write("more", "push", "test");
-    place.run(&["run", "--job", "links"]).ended(0).said("docs.yml on").said("✓ links");
-    place.run(&["run", "--job", "test"]).ended(0).said("ci.yml on");
-    place.run(&["run", "--job", "none"]).ended(2).said("there is no job `none`; it has `test`");
+    place.run(&["run", "--job", "links"]).ended(0).said("docs.yml in ").said("✓ links");
+    place.run(&["run", "--job", "test"]).ended(0).said("ci.yml in ");
+    place
+        .run(&["run", "--job", "none"])
+        .ended(2)
+        .said("job `none` not found; the workflow has `test`");
     place.run(&["run", "--job", "lnks"]).ended(2).said("did you mean `links`?");
-    place.run(&["run", "--job", "links", "--job", "test"]).ended(2).said("of different pipelines");
-    place.run(&["run", "--event", "pull_request"]).ended(0).said("docs.yml on").said("✓ links");
-    let said = place.run(&["run", "--event", "push"]).ended(0).said("ci.yml on");
-    said.said("it would also start .github/workflows/more.yml; name one");
-    place.run(&["run", "pull_request"]).ended(2).said("`stead run --event pull_request` plays it");
+    place
+        .run(&["run", "--job", "links", "--job", "test"])
+        .ended(2)
+        .said("belong to different workflows");
+    place.run(&["run", "--event", "pull_request"]).ended(0).said("docs.yml in ").said("✓ links");
+    let said = place.run(&["run", "--event", "push"]).ended(0).said("ci.yml in ");
+    said.said("this event also triggers .github/workflows/more.yml; run one");
+    place
+        .run(&["run", "pull_request"])
+        .ended(2)
+        .said("simulate it with `stead run --event pull_request`");
     let said = place.run(&["run", "ci", "--event", "pull_request", "--json"]).ended(0);
     assert!(said.json()["run"].is_null(), "{said}");
-    said.said("ci.yml does not start").said("it would start .github/workflows/docs.yml; name one");
+    said.said("ci.yml was not triggered")
+        .said("this event triggers .github/workflows/docs.yml; run one");
     let twin = place.path().join(".github/workflows/docs.yaml");
     std::fs::copy(twin.with_extension("yml"), &twin).unwrap();
-    place.run(&["run", "--job", "links"]).ended(2).said("several pipelines have that job");
+    place.run(&["run", "--job", "links"]).ended(2).said("multiple workflows have this job");
     std::fs::remove_file(twin).unwrap();
     write("more", "pull_request", "test");
-    place.run(&["run", "--event", "pull_request"]).ended(2).said("several pipelines run on that");
+    place
+        .run(&["run", "--event", "pull_request"])
+        .ended(2)
+        .said("multiple workflows run on this event");
     write("more", "pusj", "new");
     place.run(&["run", "--job", "new"]).ended(2).said("more.yml:1:");
     place.run(&["run", "--job", "ew"]).ended(2).said("job `ew`");
     write("more", "pusj", "release");
-    place.run(&["run", "--event", "release"]).ended(0).said("does not run on `release`");
+    place.run(&["run", "--event", "release"]).ended(0).said("has no `release` trigger");
     write("more", "[pusj, release]", "new");
     place.run(&["run", "--event", "release"]).ended(2).said("more.yml:1:");
     place.write(".github/workflows/more.yml", "jobs:\n  a: {}\n'on':\n  release:\n");
     place.run(&["run", "--event", "release"]).ended(2).said("more.yml:2:");
     write("more", "push", "links");
     place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
-    place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml on");
+    place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml in ");
     // It may have that job, too.
     write("ci", "pusj", "test");
     place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
     std::fs::remove_file(place.path().join(".github/workflows/ci.yml")).unwrap();
     let said = place.run(&["run", "--job", "lnks"]).ended(2);
-    said.said("no pipeline has a job `lnks`").said("did you mean `links`?");
+    said.said("job `lnks` not found in any workflow").said("did you mean `links`?");
 }
 
 #[test]
@@ -135,13 +147,13 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
         Vec::from_iter(said.out.lines().filter_map(did)),
         ["builds ubuntu-latest1", "tests"]
     );
-    ask("runs").said("all.yml (part)");
+    ask("runs").said("all.yml (partial)");
     assert_eq!(ask("runs --json").json()["part"], "--job test --matrix os=ubuntu-latest");
     ask("watch 1").said("all.yml with --job test --matrix os=ubuntu-latest, 2 jobs\n");
-    ask("submit all --job tests").ended(2).said("there is no job `tests`");
+    ask("submit all --job tests").ended(2).said("job `tests` not found");
     ask("submit all --matrix os=mac")
         .ended(2)
-        .said("there is `os=ubuntu-latest`, `os=windows-latest`");
+        .said("available: `os=ubuntu-latest`, `os=windows-latest`");
 
     // A retry stays within the part.
     let gate = place.path().join("gate");
@@ -159,7 +171,7 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
     let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
     place.replace(".github/workflows/all.yml", "needs: build", late);
     ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").ended(0);
-    ask("watch 3").ended(1).said("there is `v=success`");
+    ask("watch 3").ended(1).said("available: `v=success`");
 
     // What is left out is not said to be still to come.
     ask("submit --job test --matrix os=windows-latest").ended(0);
@@ -191,10 +203,10 @@ fn a_part_of_which_nothing_ran_is_a_failure_to_everybody_who_asks_the_farm() {
     let ask = |words: &str| {
         place.run(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
     };
-    ask("submit two --wait --job call --matrix os=l").ended(1).said("`call/win` is left out");
+    ask("submit two --wait --job call --matrix os=l").ended(1).said("`call/win` is excluded");
     assert_eq!(ask("runs --json").json()["state"], "failure");
     ask("retry 1").ended(0);
-    ask("watch 1").ended(1).said("`call` does not run");
+    ask("watch 1").ended(1).said("`call` cannot run");
 }
 
 #[test]
@@ -217,14 +229,26 @@ fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() 
     check(&place, "--job py --matrix cov=true", 0, "py2", "");
     check(&place, r#"--job py --matrix k=["a"]"#, 0, "py2", "");
     check(&place, "--job call --matrix os=l", 0, "both0", "");
-    check(&place, "--matrix os=l --matrix cov=true", 0, "both0 py2", "it has `os=w`");
-    check(&place, "--matrix cov=ture", 2, "", "no leg has `cov=ture`; there is `cov=true`");
-    check(&place, "--matrix py=3.1 --matrix py=4", 2, "", "no leg has `py=4`");
-    check(&place, "--matrix os=x", 2, "", "there is `os=l`, `os=w`");
-    check(&place, "--matrix so=l", 2, "", "no leg has a `so`");
-    check(&place, "--job py --matrix py=3.10 --matrix cov=true", 1, "", "asked for together");
-    check(&place, "--job gate --matrix os=l", 1, "both0", "it has `os=w`");
-    place.run(&["run", "--job", "All is well"]).ended(2).said("say its id, `gate`");
+    check(&place, "--matrix os=l --matrix cov=true", 0, "both0 py2", "available: `os=w`");
+    check(
+        &place,
+        "--matrix cov=ture",
+        2,
+        "",
+        "no matrix job has `cov=ture`; available: `cov=true`",
+    );
+    check(&place, "--matrix py=3.1 --matrix py=4", 2, "", "no matrix job has `py=4`");
+    check(&place, "--matrix os=x", 2, "", "available: `os=l`, `os=w`");
+    check(&place, "--matrix so=l", 2, "", "no matrix has the key `so`");
+    check(
+        &place,
+        "--job py --matrix py=3.10 --matrix cov=true",
+        1,
+        "",
+        "matches all `--matrix` values at once",
+    );
+    check(&place, "--job gate --matrix os=l", 1, "both0", "available: `os=w`");
+    place.run(&["run", "--job", "All is well"]).ended(2).said("use the job's id, `gate`");
 }
 
 #[test]
@@ -239,12 +263,12 @@ fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
     );
     check(&place, "--matrix os=a", 0, "build0 ship0 test0", "");
     check(&place, "--matrix os=a --matrix os=c", 0, "build0 ship0 test0 test1", "");
-    check(&place, "--matrix os=typo", 1, "", "it has `os=a`, `os=b`");
-    check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no leg has `os=typo`");
-    check(&place, "--job test --matrix so=a", 1, "build0 build1", "no leg has a `so`");
+    check(&place, "--matrix os=typo", 1, "", "available: `os=a`, `os=b`");
+    check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no matrix job has `os=typo`");
+    check(&place, "--job test --matrix so=a", 1, "build0 build1", "no matrix has the key `so`");
     // The job that might have it may never be due, or too late.
     for words in ["--matrix so=a", "--job ship --matrix so=a"] {
-        check(&place, words, 2, "", "name only that job with `--job`");
+        check(&place, words, 2, "", "select only that job with `--job`");
     }
     place.replace(".github/workflows/ci.yml", "needs: build,", "needs: build, if: false,");
     check(&place, "--job test --matrix so=a", 1, "build0 build1", "might have `so=a`");
@@ -262,19 +286,31 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
     let (linux, win, call) =
         (job("{os: [l]}"), job("{os: [w]}"), "{uses: ./.github/workflows/lib.yml}");
     write("ci", format!("linux: {linux}, win: {}", with("needs: linux", &win)));
-    check(&place, "--matrix os=w", 1, "lint0", "no leg with `os=w` runs: `linux` is left out");
-    place.run(&["retry"]).ended(1).said("no leg with `os=w` runs");
+    check(
+        &place,
+        "--matrix os=w",
+        1,
+        "lint0",
+        "no matrix job with `os=w` can run: `linux` is excluded",
+    );
+    place.run(&["retry"]).ended(1).said("no matrix job with `os=w` can run");
     check(&place, "--matrix os=l", 0, "lint0 linux0", "");
     write("ci", format!("test: {}", job("{os: [l, w], exclude: [os: w]}")));
-    check(&place, "--matrix os=w", 1, "lint0", "it has `os=l`");
+    check(&place, "--matrix os=w", 1, "lint0", "available: `os=l`");
     write("ci", format!("a: {}, b: {}", job("{os: [l], v: [1]}"), job("{os: [w], v: [2]}")));
-    check(&place, "--matrix os=l --matrix v=2", 2, "", "no job with `os=l` has all");
+    check(&place, "--matrix os=l --matrix v=2", 2, "", "no job with `os=l` also matches the other");
 
     write("lib", format!("linux: {linux}, win: {win}"));
     write("ci", format!("call: {call}, win: {}", with("needs: call", &win)));
-    check(&place, "--job win --matrix os=w", 1, "lint0 win0", "`win` does not run: `call/linux`");
+    check(&place, "--job win --matrix os=w", 1, "lint0 win0", "`win` cannot run: `call/linux`");
     // A leg with the value has run.
-    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "depends on `call`, which was left out");
+    check(
+        &place,
+        "--matrix os=w",
+        0,
+        "lint0 lint0 win0",
+        "depends on `call`, which was fully or partly excluded",
+    );
     check(&place, "--job call --matrix os=w", 0, "lint0 win0", "");
     // That legs of a call wait for one another does not make its jobs needed.
     write(
@@ -291,7 +327,13 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
         "ci",
         format!("win: {win}, call: {call}, ship: {}", with("needs: call", &job("{n: [1]}"))),
     );
-    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "depends on `call`, which was left out");
+    check(
+        &place,
+        "--matrix os=w",
+        0,
+        "lint0 lint0 win0",
+        "depends on `call`, which was fully or partly excluded",
+    );
 }
 
 #[test]
@@ -304,16 +346,22 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
     let write =
         |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
     write(format!("off: {off}, win: {win}, build: {build}, gated: {gated}"));
-    check(&place, "--job win", 2, "", "`win` is left out (it runs on");
-    check(&place, "--job build --job win", 1, "", "`win` is left out");
+    check(&place, "--job win", 2, "", "`win` is excluded (it runs on");
+    check(&place, "--job build --job win", 1, "", "`win` is excluded");
     place.run(&["retry"]).ended(1);
     check(&place, "--job gated --job off", 0, "", "");
     let both = job("runs-on: '${{ matrix.os }}', strategy: {matrix: {os: [host, windows-latest]}}");
     write(format!("off: {off}, gated: {gated}, both: {both}"));
     check(&place, "--job gated --job both", 0, "", "");
-    check(&place, "--matrix os=windows-latest", 2, "", "no leg with `os=windows-latest` runs");
+    check(
+        &place,
+        "--matrix os=windows-latest",
+        2,
+        "",
+        "no matrix job with `os=windows-latest` can run",
+    );
     write(format!("off: {off}, win: {win}"));
-    place.run(&["run"]).ended(2).said("no job runs here: `win` is left out (it runs on");
+    place.run(&["run"]).ended(2).said("no job can run here: `win` is excluded (it runs on");
 }
 
 #[test]
@@ -330,12 +378,12 @@ fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
     place.write(".github/workflows/lib.yml", format!("on: workflow_call\njobs: {{win: {win}}}"));
     let (behind, never) = (with("needs: linux", &win), with("if: false", &win));
     write(format!("win: {behind}, any: {}", job(r#"'${{ fromJSON(''{"p": [1]}'') }}'"#)));
-    check(&place, "--matrix os=w", 1, "any0", "`linux` is left out");
+    check(&place, "--matrix os=w", 1, "any0", "`linux` is excluded");
     write(format!("never: {never}, call: {{needs: linux, uses: ./.github/workflows/lib.yml}}"));
-    check(&place, "--matrix os=w", 2, "", "`linux` is left out");
+    check(&place, "--matrix os=w", 2, "", "`linux` is excluded");
     let late = with("needs: between, if: success()", &win);
     write(format!("between: {}, win: {late}", with("needs: linux, if: always()", &plain)));
-    check(&place, "--matrix os=w", 1, "between0", "`linux` is left out");
+    check(&place, "--matrix os=w", 1, "between0", "`linux` is excluded");
     write(format!("win: {}", with("needs: linux, if: github.event_name == 'release'", &win)));
     check(&place, "--matrix os=w", 0, "", "");
 
@@ -344,10 +392,10 @@ fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
     let first = format!("{{runs-on: host, steps: [run: test -e {}]}}", gate.display());
     write(format!("first: {first}, win: {}", with("needs: [linux, first]", &win)));
     let said = place.run(&["run", "--matrix", "os=w", "--host-env"]).ended(1);
-    assert!(!said.out.contains("what was asked for"), "{said}");
+    assert!(!said.out.contains("Check requested jobs"), "{said}");
     std::fs::write(gate, "").unwrap();
     let said = place.run(&["retry", "--json"]).ended(1).json();
-    assert_eq!(said["failures"][0]["name"], "what was asked for");
+    assert_eq!(said["failures"][0]["name"], "Check requested jobs");
     assert!(!said["next"].to_string().contains("logs"), "{said}");
 }
 
@@ -395,8 +443,8 @@ fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
     let asked = job("needs: [win, ship], if: always() && needs.ship.result == 'success'");
     let jobs = format!("{}, ship: {ship}, asked: {asked}, alarm: {alarm}", common[0]);
     place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
-    check(&place, "--job asked", 2, "", "`asked` does not run: `ship` is left out");
-    check(&place, "--job alarm", 0, "", "had `win` run, its `if` is false");
+    check(&place, "--job asked", 2, "", "`asked` cannot run: `ship` is excluded");
+    check(&place, "--job alarm", 0, "", "even if `win` had run, its `if` is false");
 }
 
 #[test]
@@ -412,14 +460,14 @@ fn a_computed_matrix_counts_for_the_values_that_it_came_to() {
         |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
     let before = format!("first: {first}, test: {test}, last: {last}");
     write(format!("{before}, release: {}", with("if: false", &release)));
-    check(&place, "--matrix os=windows-latest", 1, "first0 last0", "runs: `test` is left out");
+    check(&place, "--matrix os=windows-latest", 1, "first0 last0", "can run: `test` is excluded");
     write(format!("{before}, release: {}", with("environment: prod", &release)));
     check(&place, "--matrix os=host", 0, "first0 last0 test0", "");
 
     let lint = job("{cfg: [name: '${{ github.job }}']}");
     let test = on_os(job("{cfg: [os: host, os: windows-latest]}")).replace("x.os", "x.cfg.os");
     write(format!("lint: {lint}, test: {test}"));
-    check(&place, "--matrix cfg.os=windows-latest", 1, "lint0", "runs: `test` is left out");
+    check(&place, "--matrix cfg.os=windows-latest", 1, "lint0", "can run: `test` is excluded");
 }
 
 /// It prints its id and the number of its leg.

@@ -21,16 +21,16 @@ fn a_workflow_that_no_push_starts_gets_an_event_of_its_own() {
     ] {
         let of_event = "inputs.dry || github.event.schedule || github.event.release.tag_name";
         let said = echoed(&place, &on, &["github.event_name", "github.ref", of_event], "");
-        assert_eq!(said.err.contains("is played"), !on.contains("push"), "{said}");
+        assert_eq!(said.err.contains("; simulating `"), !on.contains("push"), "{said}");
         said.said(&format!("| [{want}"));
     }
     let said = echoed(&place, "push: {tags: ['v*']}", &[], "");
-    said.said("only a tag starts it by a push").said("say `--ref refs/tags/NAME`");
+    said.said("`push` trigger only matches tags").said("pass `--ref refs/tags/NAME`");
     assert!(echoed(&place, "push: {tags: ['v*']}", &[], "--ref refs/tags/v1").err.is_empty());
-    echoed(&place, "issues: ", &[], "").said("says nothing of the `issues`");
+    echoed(&place, "issues: ", &[], "").said("has no details of the `issues` event");
     place.write("b", "");
     commit(&place, "two");
-    echoed(&place, "release: ", &[], "").said("the release has no tag");
+    echoed(&place, "release: ", &[], "").said("the `release` event has no tag");
 }
 
 #[test]
@@ -51,7 +51,8 @@ fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter
         let said = echoed(&place, &format!("pull_request: {filter}"), &told, more);
         said.said(&format!("| [{}]", want.trim_end()));
     }
-    echoed(&place, "pull_request: {branches: ['v*']}", &told, "").said("the filter leaves out");
+    echoed(&place, "pull_request: {branches: ['v*']}", &told, "")
+        .said("the workflow's branch filter excludes");
     git(&place, &["checkout", "-q", "--detach"]);
     echoed(&place, "pull_request: ", &told, "").said("| [detached main");
 }
@@ -107,14 +108,14 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
         .run(&["run", "p.yml", "--event-payload", "e.json"])
         .ended(2)
         .said("`dyr`")
-        .said("it declares dry");
+        .said("the workflow declares: dry");
     place.write("e.json", "{}");
     let release =
         || echoed(&place, "release: ", &told[..1], "--event release --event-payload e.json");
-    release().said("the release has no tag");
+    release().said("the `release` event has no tag");
     git(&place, &["tag", "v2"]);
     release().said("| [refs/tags/v2]");
-    echoed(&place, "push: ", &told[..1], "--env GITHUB_REF=x").said("which goes by `--ref`");
+    echoed(&place, "push: ", &told[..1], "--env GITHUB_REF=x").said("which is set from `--ref`");
 }
 
 #[test]
@@ -203,7 +204,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     ] {
         let mut run = place.stead(&["run", "--changed", changed]);
         let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
-        assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
+        assert_eq!(!said.err.contains("was not triggered"), starts, "{changed}: {said}");
     }
 }
 
@@ -238,7 +239,7 @@ fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_n
         let source = place.path().join("web");
         let mut run = place.stead(&["run", source.to_str().unwrap(), "--changed", changed]);
         let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
-        assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
+        assert_eq!(!said.err.contains("was not triggered"), starts, "{changed}: {said}");
     }
 }
 
@@ -252,10 +253,10 @@ fn what_is_submitted_is_a_push_with_a_warning_and_a_later_run_here_is_not_overlo
             .ended(0)
     };
     let said = ask(&["submit", "p.yml", "--wait"]);
-    said.said("runs because it is submitted, though it does not run on `push`");
+    said.said("although this event would not trigger it: the workflow has no `push` trigger");
     assert!(!ask(&["logs"]).said("[push]").err.contains("--data-dir"));
     ask(&["run", "p.yml"]);
-    ask(&["logs"]).said("[push]").said("for the last `stead run` say `--data-dir .steading/state`");
+    ask(&["logs"]).said("[push]").said("for local runs, pass `--data-dir .steading/state`");
 }
 
 #[test]
@@ -274,7 +275,7 @@ fn a_run_ends_when_its_state_is_removed() {
         // As the next run would.
         std::fs::create_dir_all(state.join("coordinator")).unwrap();
     });
-    said.ended(3).said("was removed or replaced while it was in use");
+    said.ended(3).said("was removed or replaced while in use");
 }
 
 /// Runs a workflow that prints these expressions within brackets.

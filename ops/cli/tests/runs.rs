@@ -44,7 +44,7 @@ fn an_answer_that_nobody_reads_is_no_panic() {
         assert_eq!(status.code(), Some(0), "{words:?}");
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let output = place.stead(words).stdout(full).output().unwrap();
-        Said::of(output).ended(3).said("cannot write the answer");
+        Said::of(output).ended(3).said("cannot write to stdout");
     }
 }
 
@@ -59,7 +59,7 @@ fn a_log_ends_with_its_reader_however_long_it_is() {
     assert_eq!(first_line(&place, &["logs", "run-1"]), "--- step 1 Run echo y\n");
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let output = place.stead(&["logs", "run-1"]).stdout(full).output().unwrap();
-    Said::of(output).ended(3).said("cannot write the answer");
+    Said::of(output).ended(3).said("cannot write to stdout");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
         .said("failure (allowed)")
         .said("1 failed, 1 failed (allowed)")
         .said("clean-up")
-        .said("whole log: stead logs run-1 test --step 3");
+        .said("full log: stead logs run-1 test --step 3");
     assert!(!said.out.contains("not printed"), "{said}");
 
     // The command that was shown works, after the run.
@@ -187,13 +187,16 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
     assert!(log.out.ends_with(end), "{log}");
     assert_eq!(place.run(&["logs", "test", "--step", "3"]).ended(0).out, log.out);
     place.run(&["explain", "test"]).ended(0).said("test  failure");
-    place.run(&["logs", "seven"]).ended(2).said("no job `seven`");
+    place.run(&["logs", "seven"]).ended(2).said("job `seven` not found");
     place.run(&["logs", "run-1"]).ended(0).said("=== test").said("--- step 3 Fails");
     place.run(&["runs"]).ended(0).said("run-1").said("failure");
     place.run(&["watch", "run-1"]).ended(1).said("run-1: failure");
     place.run(&["logs", "run-1", "deploy"]).ended(2).said("clean-up");
-    place.run(&["logs", "run-1", "test", "--step", "9"]).ended(0).said("`test` has no step 9");
-    place.run(&["summary", "run-1"]).ended(0).said("wrote to GITHUB_STEP_SUMMARY");
+    place
+        .run(&["logs", "run-1", "test", "--step", "9"])
+        .ended(0)
+        .said("step 9 not found; `test` has");
+    place.run(&["summary", "run-1"]).ended(0).said("wrote a summary to $GITHUB_STEP_SUMMARY");
     place.run(&["logs", "run-9"]).ended(2).said("run-9");
 
     let summary = place.run(&["run", "--json"]).ended(1).json();
@@ -215,7 +218,7 @@ fn the_second_run_of_the_c_program_executes_no_cacheable_step() {
     assert!(place.path().join("out/dist/ini.tar.gz").is_file());
     place.write("got/program/older", "");
     let got = place.run(&["artifacts", "get", "run-2", "program", "--dir", "got"]).ended(0);
-    got.said("got/program, beside 1 file from before");
+    got.said("got/program (the directory also has 1 older file)");
     let ini =
         std::process::Command::new(place.path().join("got/program/ini")).arg("--help").output();
     assert!(ini.unwrap().stdout.starts_with(b"ini 1.0"));
@@ -305,12 +308,15 @@ fn two_runs_do_not_share_one_state() {
     // Asking is possible, and so is cancelling.
     place.run(&["runs"]).ended(0).said("running");
     place.run(&["logs", "run-1", "a"]).ended(0).said("pid ");
-    place.run(&["logs"]).ended(0).said("pid ").said("the newest is run-1");
+    place.run(&["logs"]).ended(0).said("pid ").said("using run-1, the latest run");
     place.run(&["cancel", "run-1", "--reason", "too slow"]).ended(0);
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(child.wait().unwrap().code(), Some(1), "{rest:?}");
     place.run(&["explain"]).ended(0).said("the run was cancelled: too slow");
-    place.run(&["cancel", "run-1"]).ended(2).said("run has ended (run-1: cancelled)");
+    place
+        .run(&["cancel", "run-1"])
+        .ended(2)
+        .said("the run has already finished (run-1: cancelled)");
 }
 
 #[test]
@@ -344,7 +350,7 @@ fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
     start_and_kill(&place, &format!("{SLOW}{after}"));
     place.write("q.yml", QUICK);
     place.run(&["run", "q.yml"]).ended(0);
-    let told = place.run(&["explain", "1"]).ended(0).said("its `stead run` was killed");
+    let told = place.run(&["explain", "1"]).ended(0).said("the `stead run` process was killed");
     assert!(!told.out.contains("after"), "{told}");
 }
 
@@ -414,8 +420,8 @@ jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'echo dry=${{ inputs.dry }} to=
     };
     run("workflow_dispatch", "DAYS=3", "LOUD=true").ended(0).said("dry=true to=few");
     run("push", "DAYS=3", "LOUD=true").ended(0).said("dry= to=few");
-    run("push", "DAYS=null", "LOUD=true").ended(1).said("`days` wants a number");
-    run("push", "DAYS=3", "LOUD=1").ended(1).said("the default of the input `loud`");
+    run("push", "DAYS=null", "LOUD=true").ended(1).said("`days` must be a number");
+    run("push", "DAYS=3", "LOUD=1").ended(1).said("the default of input `loud`");
 }
 
 #[test]
@@ -428,5 +434,5 @@ jobs: {a: {uses: ./.github/workflows/c.yml}, b: {needs: a, runs-on: ubuntu-lates
         "on: {workflow_call: {outputs: {all: {value: '${{ jobs.c.outputs }}'}}}}
 jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}",
     );
-    place.run(&["run"]).ended(1).said("`all` wants a text");
+    place.run(&["run"]).ended(1).said("`all` must be a string");
 }

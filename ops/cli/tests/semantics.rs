@@ -100,7 +100,9 @@ fn a_step_may_forgive_itself_by_its_outputs_and_never_by_a_text() {
     };
     fails("steps.t.outputs.flaky == 'true'").ended(0);
     fails("fromJSON(steps.t.outputs.flaky)").ended(0);
-    fails("steps.t.outputs.flaky").ended(1).said("is the text `true`, which GitHub refuses");
+    fails("steps.t.outputs.flaky")
+        .ended(1)
+        .said("found the string `true`, which GitHub also rejects");
 }
 
 #[test]
@@ -116,7 +118,10 @@ fn actions_lead_to_each_other_as_far_as_on_github() {
     let files: Vec<(&str, &str)> = files.iter().map(|(name, text)| (&**name, &**text)).collect();
     forge.publish("me/deep", "v1", &files);
     forge.run_job("steps: [{uses: me/deep/9@v1}]").ended(0).said("a | last");
-    forge.run_job("steps: [{uses: me/deep/10@v1}]").ended(1).said("10 actions lead to each other");
+    forge
+        .run_job("steps: [{uses: me/deep/10@v1}]")
+        .ended(1)
+        .said("nesting reached the depth limit of 10");
 }
 
 #[test]
@@ -144,7 +149,7 @@ fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
         ("steps: [{run: 'true', if: \"fromJSON('')\", continue-on-error: true}]", "fromJSON"),
         ("steps: [{run: 'true', env: {A: NOTHING}, continue-on-error: true}]", "fromJSON"),
         ("steps: [{uses: me/undecided@v1}]", "fromJSON"),
-        ("outputs: {o: NOTHING}\n    steps: [{run: 'true'}]", "outputs cannot be evaluated"),
+        ("outputs: {o: NOTHING}\n    steps: [{run: 'true'}]", "cannot evaluate the job's outputs"),
     ] {
         let job = job.replace("NOTHING", &format!("\"{nothing}\""));
         let ended = forge.run_job(&job).ended(1).said(said);
@@ -254,7 +259,7 @@ fn an_action_is_not_taken_from_outside_the_jobs_folders() {
     let outside = forge.place.write("outside/action.yml", "runs: {using: composite, steps: []}");
     let steps =
         format!("steps: [run: ln -s {} it, uses: ./it]", outside.parent().unwrap().display());
-    forge.run_job(&steps).ended(1).said("has no `action.yml`");
+    forge.run_job(&steps).ended(1).said("cannot find `action.yml`");
 }
 
 #[test]
@@ -333,8 +338,8 @@ fn artifacts_have_names_that_every_system_takes_and_patterns_say_what_they_find(
       - {uses: actions/download-artifact@v4, with: {pattern: 'docs-*', path: none}}
       - run: ls found";
     let said = Forge { place: Place::empty() }.run_job(steps).ended(0).said("| wheel-linux");
-    let said = said.said("the name of `12:30.log` has a ':'");
-    said.said("this run has no artifact that matches `docs-*`: nothing is downloaded");
+    let said = said.said("the path `12:30.log` contains ':'");
+    said.said("no artifacts matching `docs-*` found in this run; nothing was downloaded");
 }
 
 #[test]

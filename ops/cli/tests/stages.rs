@@ -77,7 +77,7 @@ fn actions_that_lead_to_more_steps_than_a_job_may_have() {
     let files = files.each_ref().map(|(name, text)| (*name, &**text));
     forge.publish("me/wide", "v1", &files);
     let said = forge.run_job("steps: [{uses: me/wide/3@v1}]").ended(1);
-    said.said("more than 20000 steps in one job");
+    said.said("the job exceeds the limit of 20000 steps");
 }
 
 #[test]
@@ -101,20 +101,23 @@ jobs:
     run(&[]).said("on refs/heads/main").said("a | the main branch");
     run(&["--changed", "src/deep/a.c"]).said("on refs/heads/main");
     run(&["--changed", "./src/a.c"]).said("on refs/heads/main");
-    run(&["--changed", "README.md"]).said("p.yml does not start: its filter of paths");
-    run(&["--event", "release"]).said("p.yml does not start: it does not run on `release`");
+    run(&["--changed", "README.md"]).said("p.yml was not triggered: the workflow's path filter");
+    run(&["--event", "release"])
+        .said("p.yml was not triggered: the workflow has no `release` trigger");
     run(&["--event", "workflow_dispatch"]).said("fast=true");
     place.write("event.json", "{\"number\": 7, \"action\": \"opened\"}");
     let request = ["--event", "pull_request", "--event-payload", "event.json"];
     run(&request).said("on refs/pull/7/merge");
     let mistyped = place.run(&["run", "p.yml", "--event", "pull_requst"]).ended(2);
-    mistyped.said("`pull_requst` is no event; the pipeline runs on `push`, ");
+    mistyped.said("unknown event `pull_requst`; the workflow runs on `push`, ");
     place.replace(
         "p.yml",
         "on ${{ github.ref }}",
         "${{ github.head_ref }} to ${{ github.base_ref }}",
     );
-    run(&["--event", "pull_request"]).said("| main to main fast=").said("the filter leaves out");
+    run(&["--event", "pull_request"])
+        .said("| main to main fast=")
+        .said("the workflow's branch filter excludes");
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn a_workflow_that_only_people_or_workflows_start_has_its_inputs() {
             format!("on: {{{event}: {{inputs: {{{inputs}}}}}}}\njobs:\n  a:\n    {job}\n"),
         );
         let run = |more: &[&str]| place.run(&[&["run", "p.yml", "--verbose"], more].concat());
-        run(&[]).ended(2).said("input `dir` is required");
+        run(&[]).ended(2).said("required input `dir` was not provided");
         run(&["--input", "dir=said"]).ended(0).said("| true said");
         place.write("event.json", r#"{"inputs": {"dry": false, "dir": "sent"}}"#);
         run(&["--event-payload", "event.json"]).ended(0).said("| false sent false");
@@ -143,7 +146,7 @@ fn an_action_that_fails_with_an_older_node_than_it_asks_for_says_so() {
     let action = "name: x\nruns: {using: node24, main: main.js}\n";
     forge.publish("me/new", "v1", &[("action.yml", action), ("main.js", "exit 1")]);
     let said = forge.run_job("steps: [uses: me/new@v1]").ended(1);
-    assert!(!said.out.contains("asks for node"), "{said}");
+    assert!(!said.out.contains("requires Node.js"), "{said}");
     let node = forge.fake_node();
     std::fs::write(&node, std::fs::read_to_string(&node).unwrap().replace("v24", "v20")).unwrap();
     let source = format!("*={}", forge.place.path().join("forge").display());
@@ -158,7 +161,7 @@ fn an_action_that_fails_with_an_older_node_than_it_asks_for_says_so() {
         "--node",
         &node,
     ];
-    forge.place.run(&words).ended(1).said("it asks for node 24 and ran with 20");
+    forge.place.run(&words).ended(1).said("the action requires Node.js 24 but ran with Node.js 20");
 }
 
 #[test]
@@ -169,6 +172,6 @@ fn that_the_beginning_of_an_action_of_the_workspace_is_left_out_is_told() {
         forge.place.write(&format!("src/own/{name}"), text);
     }
     let steps = "steps: [uses: actions/checkout@v6, uses: ./own, uses: me/stages@v1]";
-    let said = forge.run_job(steps).ended(0).said("`pre` of `./own` is not run");
-    assert!(!said.out.contains("`pre` of `me/"), "{said}");
+    let said = forge.run_job(steps).ended(0).said("skipping the `pre` step of `./own`");
+    assert!(!said.out.contains("`pre` step of `me/"), "{said}");
 }

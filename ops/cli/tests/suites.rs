@@ -79,5 +79,8 @@ fn each_caller_has_its_own_deal_and_its_own_last_run() {
         format!("on: push\njobs:\n  one: {{{call}, with: {{os: a}}}}\n  two: {{{call}, name: Two, with: {{os: b}}, needs: one}}\n"),
     );
     let said = place.run(&["run", "-v"]).ended(0).to_string();
-    assert!(!said.contains("executed again") && !said.contains("dealt other tests"), "{said}");
+    assert!(
+        !said.contains("cache miss") && !said.contains("split a different list of tests"),
+        "{said}"
+    );
 }

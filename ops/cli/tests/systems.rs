@@ -19,8 +19,9 @@ fn legs_of_other_systems_are_left_out_and_nothing_is_made_of_the_rest() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE);
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
-    let said =
-        said.said("| tested on ubuntu-latest").said("`macos-latest`, which this machine is not");
+    let said = said
+        .said("| tested on ubuntu-latest")
+        .said("`macos-latest`, which does not match this machine");
     assert_eq!(said.out.matches("`macos-latest`, which").count(), 1, "one warning: {said}");
     assert!(!said.out.contains("tested on macos") && !said.out.contains("| released"), "{said}");
     let claimed = ["run", "p.yml", "--verbose", "--labels", "macos-latest,windows-latest"];
@@ -32,7 +33,8 @@ fn a_job_for_a_label_that_this_machine_lacks_keeps_no_other_from_running() {
     let place = Place::empty();
     let gpu = "  gpu: {runs-on: [self-hosted, GPU], steps: [{run: echo on a gpu}]}\n";
     place.write("p.yml", format!("on: push\njobs:\n{gpu}"));
-    let said = place.run(&["run", "p.yml"]).ended(2).said("no job runs here").said("--labels gpu");
+    let said =
+        place.run(&["run", "p.yml"]).ended(2).said("no job can run here").said("--labels gpu");
     assert!(!said.out.contains("success"), "{said}");
     place.run(&["run", "p.yml", "--labels", "gpu"]).ended(0);
     let own = "  own: {runs-on: [self-hosted, Linux], steps: [{run: echo on my own}]}\n";
@@ -49,10 +51,10 @@ fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
     place
         .run(&["run", "p.yml", "--job", "release"])
         .ended(1)
-        .said("`release` does not run: `test` is left out");
+        .said("`release` cannot run: `test` is excluded");
     assert_eq!(place.run(&["runs", "-n", "1", "--json"]).json()["state"], "failure");
     let offered = "--matrix os=ubuntu-latest";
-    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` runs it behind"));
+    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` to run it after"));
     let words = Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(offered.split(' ')));
     place.run(&words).ended(0).said("| released");
     place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");
@@ -76,13 +78,13 @@ fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other
         let words = ["run", "p.yml", "-v"].into_iter().chain(more.split_whitespace());
         place.run(&Vec::from_iter(words)).ended(0)
     };
-    run("").said(&format!("`{offered}` runs it behind"));
+    run("").said(&format!("`{offered}` to run it after"));
     run("--matrix os=ubuntu-latest")
-        .said("`--matrix os=ubuntu-latest --matrix system=ubuntu` runs");
+        .said("`--matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
     assert!(!run(offered).said("| released").out.contains("skipped"));
 
     place.replace("p.yml", &lint, &job("host", "os: [plan9]"));
-    run("").said("`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` runs");
+    run("").said("`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
     // None that would be cut, nor one that does not help.
     place.replace("p.yml", "plan9", &"plan9".repeat(20));
     assert!(!run("").out.contains("--matrix"));
@@ -111,7 +113,7 @@ fn a_leg_that_is_cancelled_while_it_runs_says_that_another_has_failed() {
         "p.yml",
         format!("on: push\njobs: {{a: {{{job}, steps: [run: '${{{{ matrix.do }}}}']}}}}"),
     );
-    let why = "another leg of the matrix failed";
+    let why = "another matrix job failed and `fail-fast` is on";
     place.run(&["run", "p.yml", "--slots", "2", "--host-env"]).ended(1).said(why);
     place.run(&["explain"]).ended(0).said(&format!("attempt 1: {why}"));
 }

@@ -31,19 +31,29 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     // One team never hears of projects, until it has a secret.
     farm.as_("ada", submit).ended(0).said("on plain npm=0 deploy=0 in ,");
     farm.0.place.write("npm", "hunter22");
-    farm.as_("ada", "secret set npm --project web --from-file npm").ended(2).said("takes `manage`");
-    farm.admin("secret set npm --project web --from-file npm").ended(0).said("everybody with");
+    farm.as_("ada", "secret set npm --project web --from-file npm")
+        .ended(2)
+        .said("`manage` is required");
+    farm.admin("secret set npm --project web --from-file npm")
+        .ended(0)
+        .said("every user of the farm");
     farm.admin("secret set deploy --project web --from-file npm --trusted-only").ended(0);
     // Replaced, it is not for more runs than it was.
-    farm.admin("secret set deploy --project web --from-file npm").ended(0).said("for trusted runs");
+    farm.admin("secret set deploy --project web --from-file npm")
+        .ended(0)
+        .said("available to trusted runs");
     farm.admin("variable set region eu --project web").ended(0);
-    farm.as_("ada", "secret list --project web --environment prdo").ended(2).said("no environment");
+    farm.as_("ada", "secret list --project web --environment prdo")
+        .ended(2)
+        .said("has no environment `prdo`");
     let listed = farm.as_("ada", "secret list --project web").ended(0).said("AGE").said("DEPLOY");
     assert!(!listed.out.contains("hunter22"), "{listed}");
     assert_eq!(farm.as_("ada", "variable list --project web --json").json()["value"], "eu");
 
     farm.0.place.write("all.yml", SECRETS.replace("secrets.npm", "toJSON(secrets)"));
-    farm.run("lint all.yml").ended(0).said("warning: all.yml:8:32: the job gets every secret");
+    farm.run("lint all.yml")
+        .ended(0)
+        .said("warning: all.yml:8:32: this expression gives the job every secret");
 
     // Closing says first who would lose what.
     farm.admin("grant remove * --project *").ended(2).said("ada   web").said("nothing was changed");
@@ -56,15 +66,17 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.admin("grant add bo run --project shop").ended(0);
     farm.as_("ada", "grant add ci run --vouch --project web").ended(0);
     farm.admin("grant remove * --project *").ended(0);
-    farm.as_("bo", submit).ended(2).said("no project `web` that you may read");
-    farm.as_("bo", "logs run-1").ended(2).said("not known");
+    farm.as_("bo", submit).ended(2).said("project `web` not found, or you cannot read it");
+    farm.as_("bo", "logs run-1").ended(2).said("run-1 not found");
     assert_eq!(farm.as_("bo", "project list --json").json()["name"], "shop");
     assert_eq!(farm.as_("bo", "grant list --json").json()["name"], "bo");
-    farm.as_("ada", "grant add newhire read --project web").ended(2).said("nobody has joined");
-    farm.as_("ada", "project set web --slots 99").ended(2).said("an admin sets them");
-    farm.as_("ada", "grant add ada run --project shop").ended(2).said("no project `shop`");
+    farm.as_("ada", "grant add newhire read --project web").ended(2).said("no user has joined");
+    farm.as_("ada", "project set web --slots 99").ended(2).said("only an admin can change");
+    farm.as_("ada", "grant add ada run --project shop").ended(2).said("project `shop` not found");
 
-    farm.admin("secret set npm --project wbe --from-file npm").ended(2).said("no project `wbe`");
+    farm.admin("secret set npm --project wbe --from-file npm")
+        .ended(2)
+        .said("project `wbe` not found");
     farm.admin("project set shop --requests 1").ended(0);
     farm.as_("bo", "submit web/ci.yml --project shop").ended(0);
     farm.as_("bo", "submit web/ci.yml --project shop").ended(2).said("--requests");
@@ -77,36 +89,36 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.as_("ci", &format!("{submit} --ref topic")).ended(0).said("npm=8 deploy=0");
     farm.as_("ci", &format!("{submit} --job a"))
         .ended(0)
-        .said("a part of its")
+        .said("it is a partial run")
         .said("npm=8 deploy=0");
     farm.as_("ci", &format!("{submit} --trust own")).ended(0).said("npm=8 deploy=0");
     farm.0.place.write("fork.json", FORK);
     let fork = format!("{submit} --event pull_request --event-payload fork.json");
     farm.as_("ci", &fork)
         .ended(0)
-        .said("a stranger's run")
+        .said("this run is untrusted")
         .said("on apart npm=0 deploy=0 in eu,  None");
     // CI systems check commits out, of whatever branch.
     farm.git("web", "checkout -q --detach");
     farm.as_("ci", submit)
         .ended(0)
-        .said("names no ref")
+        .said("has no ref")
         .said("npm=8 deploy=0")
-        .said("no branch is checked out: the run is of refs/heads/main");
+        .said("HEAD is detached, so the run uses refs/heads/main");
     let submit = &format!("{submit} --ref main");
     farm.as_("ci", submit).ended(0).said("npm=8 deploy=8");
     farm.git("web", "-c user.name=a -c user.email=a@b commit -q --allow-empty -m later");
     let main =
         std::fs::read_to_string(farm.0.place.path().join("web/.git/refs/heads/main")).unwrap();
-    farm.as_("ci", &format!("{submit} --sha {}", main.trim())).said("not what its commit has");
+    farm.as_("ci", &format!("{submit} --sha {}", main.trim())).said("has uncommitted changes");
     farm.0.place.write("web/new.txt", "no commit has this");
-    farm.as_("ci", submit).ended(0).said("not what its commit has").said("npm=8 deploy=0");
+    farm.as_("ci", submit).ended(0).said("has uncommitted changes").said("npm=8 deploy=0");
     farm.as_("ada", "project set web --forks off").ended(0);
-    farm.as_("ci", &fork).ended(2).said("runs nothing of forks");
+    farm.as_("ci", &fork).ended(2).said("workflows from forks are disabled");
 
-    farm.admin("project remove web").ended(2).said("say --yes");
+    farm.admin("project remove web").ended(2).said("pass --yes");
     farm.admin("project remove web --yes").ended(0);
-    farm.as_("ada", "project list").ended(0).said("no project");
+    farm.as_("ada", "project list").ended(0).said("no projects are visible to you");
 }
 
 #[test]
@@ -118,7 +130,7 @@ fn the_key_of_an_agent_for_strangers_is_good_for_nothing_else() {
     let agent = format!(
         "agent --coordinator {at} --join {token} --data-dir a --user self --pool spot-foreign"
     );
-    farm.run(&agent).said("for strangers' jobs alone");
+    farm.run(&agent).said("reserved for untrusted jobs");
     farm.run(&format!("{agent} --foreign also")).ended(2).said("could read the secrets");
 }
 
@@ -135,13 +147,13 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.as_("ada", "retry run-1").said("is no longer trusted");
     farm.admin("project set web --trusted-ref main").ended(0);
     farm.admin("project set web --repository acme/new").ended(0);
-    farm.as_("ada", "retry run-1").said("is no repository of project `web`");
+    farm.as_("ada", "retry run-1").said("is not a repository of project `web`");
     farm.admin("project set web --repository acme/web").ended(0);
     farm.admin("deny client/ci").ended(0);
-    farm.as_("ada", "retry run-1").said("no longer does");
+    farm.as_("ada", "retry run-1").said("no longer has the `vouch` permission");
     farm.admin("allow client/ci").ended(0);
     farm.admin("grant add ci run --project web").ended(0);
-    farm.as_("ada", "retry run-1").said("no longer does");
+    farm.as_("ada", "retry run-1").said("no longer has the `vouch` permission");
     farm.admin("grant add ci run --vouch --project web").ended(0);
     farm.as_("ada", "retry run-1").ended(0);
 
@@ -150,7 +162,7 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.admin("submit web/ci.yml --project web").ended(0);
     farm.admin("cancel run-2").ended(0);
     farm.admin("grant remove local --project web").ended(0);
-    farm.as_("ada", "retry run-2").said("no longer does");
+    farm.as_("ada", "retry run-2").said("no longer has the `vouch` permission");
 }
 
 #[test]
@@ -200,7 +212,7 @@ fn a_grant_that_is_taken_away_ends_a_followed_log() {
         "from the start of `stead grant remove` to the end of `stead logs`: {:?}",
         taken.elapsed()
     );
-    said.ended(2).said("you may no longer read project `web`");
+    said.ended(2).said("you no longer have permission to read project `web`");
     farm.admin("cancel run-1").ended(0);
 }
 
@@ -216,38 +228,41 @@ fn slips_on_a_new_farm_are_told_for_what_they_are() {
     farm.0.place.write("f", "hunter22");
     let set = |more: &str| farm.admin(&format!("secret set key --from-file f {more}"));
     set("--project wbe --environment test").ended(2);
-    set("--project wbe").ended(0).said("if it is mistyped");
-    farm.admin("environment add test --project ewb").ended(0).said("if it is mistyped");
+    set("--project wbe").ended(0).said("if the name is a typo");
+    farm.admin("environment add test --project ewb").ended(0).said("if the name is a typo");
     farm.admin("project remove ewb --yes").ended(0);
     farm.admin("issuer list").ended(0).said("no issuers yet");
     farm.admin("environment add test").ended(0);
-    set("--environment test").ended(0).said("is set in `test`").said("everybody with");
+    set("--environment test")
+        .ended(0)
+        .said("set secret `KEY` in environment `test`")
+        .said("every user of the farm");
     farm.0.place.write("e.yml", "{name: live, refs: [main]}");
     farm.admin("environment apply e.yml").ended(0);
-    assert!(!set("--environment live").ended(0).to_string().contains("everybody with"));
-    farm.admin("secret list").ended(0).said("those of `live`, `test`");
+    assert!(!set("--environment live").ended(0).to_string().contains("every user of the farm"));
+    farm.admin("secret list").ended(0).said("`--environment` lists: `live`, `test`");
 
-    farm.admin("deny admin/ada").ended(2).said("say `client/ada`");
-    farm.admin("cluster remove 1").ended(2).said("last one");
+    farm.admin("deny admin/ada").ended(2).said("use `client/ada`");
+    farm.admin("cluster remove 1").ended(2).said("the farm's last coordinator");
     for verb in ["remove", "transfer"] {
-        farm.admin(&format!("cluster {verb} 9")).ended(2).said("no coordinator 9");
+        farm.admin(&format!("cluster {verb} 9")).ended(2).said("coordinator 9 not found");
     }
 }
 
 #[test]
 fn secrets_that_a_restore_without_keys_has_lost_are_told_until_they_are_set_again() {
-    const LOST: &str = "secrets of project `web` were sealed with a key that is lost";
+    const LOST: &str = "project `web` has secrets whose encryption key is lost";
     let mut farm = Teams::start(&[]);
     farm.0.place.write("npm", "hunter22");
     let set = "secret set npm --project web --from-file npm";
     farm.admin(set).ended(0);
-    assert!(!farm.admin("status").out.contains("sealed"));
+    assert!(!farm.admin("status").out.contains("encryption key"));
     farm.admin("backup b").ended(0);
     farm.0.coordinators.clear();
     farm.run("restore b --data-dir new --object-store blobs --take-over").ended(0);
     (farm.0.endpoint, farm.0.socket) = farm.0.listen("new", &[]);
     farm.admin("status --json").ended(3).said(LOST);
-    farm.admin("secret list --project web").ended(0).said("lost with its key");
+    farm.admin("secret list --project web").ended(0).said("encryption key lost");
     farm.admin(set).ended(0);
     assert!(!farm.admin("status --json").out.contains(LOST));
     assert_eq!(farm.admin("secret list --project web --json").json()["lost"], false);

@@ -20,7 +20,7 @@ fn the_log_that_is_offered_is_that_of_the_job_that_failed() {
     let jobs = Vec::from_iter(jobs.map(|(key, job)| format!("{key}: {job}"))).join(", ");
     place.write("p.yml", format!("on: push\njobs: {{{jobs}}}"));
     let said = place.run(&["run", "p.yml"]).ended(1).said("run-1 Alone --step 1");
-    let offered = said.out.lines().filter_map(|it| it.strip_prefix("  whole log: stead "));
+    let offered = said.out.lines().filter_map(|it| it.strip_prefix("  full log: stead "));
     let logs = offered.map(|it| place.run(&Vec::from_iter(it.split(' '))).ended(0).out);
     let mut first = Vec::from_iter(logs.map(|log| log.lines().next().unwrap().to_owned()));
     first.sort();
@@ -51,8 +51,11 @@ jobs:
   idle: {runs-on: host, if: false, steps: [run: 'true']}",
     );
     place.run(&["run", "p.yml"]).ended(1);
-    place.run(&["logs", "late"]).ended(0).said("the job's time of 0.01 minutes is over");
-    place.run(&["logs", "idle"]).ended(0).said("it has no log");
+    place
+        .run(&["logs", "late"])
+        .ended(0)
+        .said("job timed out after 0.6s (`timeout-minutes: 0.01`)");
+    place.run(&["logs", "idle"]).ended(0).said("the job has no log");
     place.run(&["explain", "soft"]).ended(0).said("allowed by `continue-on-error`");
     assert_eq!(place.run(&["explain", "soft", "--json"]).json()["allowed"], true);
 }
@@ -64,7 +67,9 @@ fn a_leg_that_never_had_its_turn_has_lost_no_log() {
     place.write("p.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));
     let said = place.run(&["run", "p.yml", "--slots", "1"]).ended(1);
     let logs = place.run(&["logs"]).ended(0);
-    assert!(!logs.err.contains("lost"), "{logs}\n{said}");
+    for loss in ["no longer available", "ended without a result"] {
+        assert!(!logs.err.contains(loss), "{logs}\n{said}");
+    }
 }
 
 #[test]
@@ -90,7 +95,7 @@ fn the_last_lines_have_the_runners_marks_in_words_and_say_nothing_twice() {
     let said = place.run(&["run", "p.yml"]).ended(1);
     let said = said.said("a: notice: far above\na: warning: a.c:3: unused\n");
     let said =
-        said.said("    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  whole log:");
+        said.said("    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  full log:");
     for once in ["it is old", "exit code 4"] {
         assert_eq!(said.out.matches(once).count(), 1, "{said}");
     }
@@ -116,13 +121,13 @@ fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
             job(known, "echo ::add-mask::v7.example"),
             0,
             json!({}),
-            "is left out: it may contain a secret",
+            "skipped `environment.url`: it may contain a secret",
         ),
         (
             job("${{ fromJSON(steps.up.outputs.host) }}", "true"),
             0,
             json!({}),
-            "`environment.url` is left out",
+            "skipped `environment.url`",
         ),
     ] {
         place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
@@ -133,7 +138,7 @@ fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
 
 #[test]
 fn only_a_run_of_a_clone_of_githubs_is_warned_of_keys_that_github_refuses() {
-    const WARNING: &str = "GitHub refuses a workflow with `x-steading`";
+    const WARNING: &str = "GitHub rejects a workflow that contains `x-steading`";
     let place = Place::empty();
     let job = "runs-on: host, x-steading: {retry: 1}, steps: [run: 'true']";
     place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));

@@ -34,9 +34,9 @@ fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
         place.write("src/a.c", source);
         let said = run(&place).ended(0).said("a | installed").said("a | written");
         let said = said
-            .said("it writes outside of the workspace, which no result holds: `~/.local/bin/tool`")
-            .said("it writes outside of the workspace, which no result holds: `$RUNNER_TEMP/a`")
-            .said("it leaves a server running, which later steps may ask: at 8080");
+            .said("the step writes outside the workspace (`~/.local/bin/tool`)")
+            .said("the step writes outside the workspace (`$RUNNER_TEMP/a`)")
+            .said("the step leaves a server running (listening on 8080) that later steps may use");
         let all = format!("{}{}", said.out, said.err);
         assert_eq!(all.matches("a | works").count(), times, "{said}");
         let tidy = all.lines().find(|line| line.contains("tidy …")).unwrap();
@@ -75,8 +75,9 @@ fn what_a_step_told_that_was_tried_with_a_cache_does_not_count() {
       - run: cat $RUNNER_TEMP/fetched || true",
     );
     let said = run(&place).ended(0).said("told yes.").said("it failed").said("at home");
-    let said =
-        said.said("| warning: the result is not kept, and later steps miss something: it writes");
+    let said = said
+        .said("| warning: not cached: the step writes")
+        .said("from the step. Later steps may be missing");
     let counted = |said: &Said| said.out.lines().filter(|line| line.contains("it is none")).count();
     assert_eq!(counted(&said), 1, "the log has it, the list of errors does not: {said}");
     run(&place).ended(0).said("told yes.").said("at home").said("| found");
@@ -142,7 +143,9 @@ fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
     let path = format!("{}/.pyenv/shims:/usr/bin:/bin", place.path().display());
     let mut command = command(&place);
     command.env("PATH", path).env("PYENV_ROOT", place.path().join(".pyenv"));
-    let said = Said::of(command.output().unwrap()).ended(0).said("pyenv has no `3.8`");
+    let said = Said::of(command.output().unwrap())
+        .ended(0)
+        .said("pyenv has no installed version that matches `3.8`");
     let lines = said.out.lines().filter_map(|line| line.strip_prefix("a | "));
     let says: Vec<&str> =
         lines.filter(|it| it.starts_with("is ") || it.starts_with("asks ")).collect();
@@ -162,7 +165,10 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
     let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = database.local_addr().unwrap().port();
     write(&place, &format!("- {{run: perl serves.pl {port}, x-steading: {{cache: true}}}}"));
-    run(&place).ended(0).said("it asks for the network").said(&format!("a | found {port}"));
+    run(&place)
+        .ended(0)
+        .said("the step tried to use the network, which `cache: true` does not allow")
+        .said(&format!("a | found {port}"));
     // Its own has the very port at which somebody listens outside.
     place.write(
         "src/serves.pl",
@@ -177,7 +183,8 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
         x-steading: {cache: {inputs: [web/src], outputs: [out/n]}}
       - run: echo $(stat -c 'mode %a of' out) $(cat out/n)",
     );
-    let warning = "| warning: the step saw no file at all: its `inputs` are `web/src`";
+    let warning =
+        "| warning: the step ran without input files because `inputs` matched nothing: `web/src`";
     run(&place).ended(0).said(warning).said("a | mode 700 of 2");
     run(&place).ended(0).said(warning).said("a | mode 700 of 2").said("2 cached");
 }
@@ -199,7 +206,10 @@ fn later_steps_are_told_of_no_place_that_only_a_sandbox_has_and_a_persons_home_i
     let path = format!("{}:/usr/bin:/bin", rustc.parent().unwrap().display());
     let mut command = command(&place);
     command.arg("--host-env").env("PATH", path).env("HOME", place.path().join("home"));
-    Said::of(command.output().unwrap()).ended(0).said("where a toolchain is").said("a | strict");
+    Said::of(command.output().unwrap())
+        .ended(0)
+        .said("passes the path of a rustup toolchain")
+        .said("a | strict");
 }
 
 /// What earlier steps prepared, and what finds it in each of the steps that follow.

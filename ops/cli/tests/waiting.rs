@@ -39,11 +39,13 @@ fn status_names_a_job_whose_only_agent_is_cordoned_or_has_left() {
     team.run("submit p.yml --wait").ended(0);
     team.run("agent cordon one").ended(0);
     team.run("submit p.yml").ended(0);
-    team.run("status").ended(3).said("`a` of run-2: the agents that could run it take no work");
+    team.run("status").ended(3).said("`a` of run-2: waiting: all matching agents are cordoned");
     terminate(pid);
     agent.wait_with_output().unwrap();
 
-    team.run("status").ended(3).said("`a` of run-2: the agents that could run it have left: one");
+    team.run("status")
+        .ended(3)
+        .said("`a` of run-2: waiting: all matching agents have left the farm: one");
 }
 
 #[test]
@@ -55,7 +57,8 @@ fn status_names_a_job_that_no_agent_can_take_behind_many_runs_that_wait_their_tu
 
     let said = team.run("status");
     assert!(
-        said.out.contains("of run-22: no agent has label") || said.err.contains("no time to look"),
+        said.out.contains("of run-22: waiting: no agent has label")
+            || said.err.contains("timed out before checking"),
         "{said}"
     );
 }
@@ -68,7 +71,7 @@ fn the_command_that_ends_a_run_now_does_so_where_it_is_being_cancelled_already()
     );
     wait_for(team.start("submit p.yml --wait"), &["| begun"], || {
         team.run("cancel 1").ended(0);
-        let said = wait_for(team.start("watch 1"), &["to end it now"], || {
+        let said = wait_for(team.start("watch 1"), &["to cancel the run"], || {
             drop(team.run("cancel 1 --force").ended(0))
         });
         said.said("run-1 --force\n");
