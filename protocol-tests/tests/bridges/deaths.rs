@@ -88,7 +88,7 @@ fn a_job_that_never_runs_twice_goes_on_while_its_agent_is_cut_off_and_ends_when_
     assert!(hub.front.reruns.lock().is_empty());
     assert!(
         String::from_utf8_lossy(&farm.output(&["retry", "run-2"]).stderr)
-            .contains("run it again there")
+            .contains("re-run it on the forge")
     );
 }
 

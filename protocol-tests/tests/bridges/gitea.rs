@@ -164,7 +164,7 @@ fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
     farm.agents().remove(0).kill_9();
     gitea.server.open("end-1");
     let [(title, log)] = &gitea.jobs(1, &farm)[..] else { panic!("one job") };
-    let said = ["Z on a0", "The job begins again", "Z on other", "Job succeeded"]
+    let said = ["Z on a0", "Restarting the job", "Z on other", "Job succeeded"]
         .map(|it| log.find(it).unwrap_or_else(|| panic!("{log}")));
     assert!(title == "it success" && said.is_sorted(), "{title}: {log}");
 
@@ -213,7 +213,7 @@ fn giteas_own_runner_is_hired_and_a_job_that_it_loses_is_red() {
         "{jobs:#?}"
     );
     assert!(
-        jobs[3].0 == "last failure" && jobs[3].1.contains("its machine is taken away"),
+        jobs[3].0 == "last failure" && jobs[3].1.contains("the machine is shutting down"),
         "{jobs:#?}"
     );
     assert_eq!(ends(&farm, 4), ["success", "success", "success", "failure"]);

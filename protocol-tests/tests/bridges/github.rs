@@ -118,7 +118,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     );
     assert!(
         refused(&farm, &["bridge", "github", &url, "--key", "wrong", "--app", "7"])
-            .contains("is no App's")
+            .contains("is not a GitHub App private key")
     );
 
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap().serialize_pem();
@@ -129,7 +129,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     );
     assert!(said.contains("runs-on: org ") && said.contains("runs-on: org-spot "), "{said}");
     bridge_when(&farm, |it| it["problems"].to_string().contains("stead bridge runner org FILE"));
-    assert!(farm.stead(&["status"]).contains("bridge `org`: it has no runner"));
+    assert!(farm.stead(&["status"]).contains("bridge `org`: no runner package was uploaded"));
     let again = refused(
         &farm,
         &[
@@ -137,7 +137,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
             "--labels", "org",
         ],
     );
-    assert!(again.contains("bridge `org` has the label `org`"), "{again}");
+    assert!(again.contains("bridge `org` already serves label `org`"), "{again}");
 
     let mut tar = std::process::Command::new("tar");
     let archive = "actions-runner-linux-x64-2.336.0.tar";
@@ -150,7 +150,10 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
             .unwrap()
             .success()
     );
-    assert!(refused(&farm, &["bridge", "runner", "org", "app.pem"]).contains("it is no archive"));
+    assert!(
+        refused(&farm, &["bridge", "runner", "org", "app.pem"])
+            .contains("cannot unpack the archive")
+    );
     ok(&farm, &["bridge", "runner", "org", archive]);
     let job = hub.queue("org", Job::of_main("mark began; gate end"));
     hub.server.marked("began", 1);
@@ -162,16 +165,22 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     let before = objects(&farm, &["bridge", "list", "--json"]);
     ok(&farm, &["bridge", "github", &url, "--key", "app.pem"]);
     assert_eq!(objects(&farm, &["bridge", "list", "--json"]), before);
-    assert!(refused(&farm, &["bridge", "github", &url, "--foreign"]).contains("remove it first"));
+    assert!(
+        refused(&farm, &["bridge", "github", &url, "--foreign"])
+            .contains("remove that bridge first")
+    );
 
     // The job that runs comes to its end.
-    assert!(ok(&farm, &["bridge", "remove", "org"]).contains("goes with its 1 runner"));
+    assert!(
+        ok(&farm, &["bridge", "remove", "org"])
+            .contains("removed when no runners remain (currently 1 runner)")
+    );
     hub.server.open("end");
     assert_eq!((hub.result(job), ends(&farm, 1)), ("succeeded".into(), vec!["success".into()]));
     bridge_when(&farm, serde_json::Value::is_null);
     assert!(hub.front.emulator.state().scale_sets.is_empty());
     let log = ok(&farm, &["logs", run["run"].as_str().unwrap()]);
-    assert!(log.contains("it is trusted"), "{log}");
+    assert!(log.contains("the job is trusted"), "{log}");
     let mut grep = std::process::Command::new("grep");
     assert_eq!(
         grep.arg("-rqF")
@@ -195,7 +204,10 @@ fn a_forks_job_runs_nothing_on_an_ordinary_agent_and_all_on_one_for_strangers() 
     assert_eq!(ends(&farm, 1), ["failure"]);
     assert!(hub.server.marks("step").is_empty() && hub.server.marks("always").is_empty());
     let log = farm.stead(&["logs", "run-1"]);
-    assert!(log.contains("::error::this job is a fork's") && log.contains("`--foreign`"), "{log}");
+    assert!(
+        log.contains("::error::this job comes from a fork") && log.contains("`--foreign`"),
+        "{log}"
+    );
 
     assert_eq!(hub.result(hub.queue("forks", fork)), "succeeded");
     assert_eq!((hub.server.marks("step").len(), hub.server.marks("always").len()), (1, 1));
@@ -264,7 +276,7 @@ fn a_runner_that_gets_no_job_leaves_and_one_that_cannot_start_is_not_hired_witho
     let job = hub.queue("org", Job::of_main(":"));
     let bridge = bridge_when(&farm, |it| it["hired"].as_u64().unwrap() >= before + 3);
     assert!(began.elapsed() >= Duration::from_secs(3), "it rests a second, then two");
-    assert!(bridge["problems"].to_string().contains("ended with code 1: no libicu"), "{bridge}");
+    assert!(bridge["problems"].to_string().contains("exited with code 1: no libicu"), "{bridge}");
     ok(&farm, &["bridge", "runner", "org", Hub::runner(&farm).to_str().unwrap()]);
     assert_eq!(hub.result(job), "succeeded");
     bridge_when(&farm, |it| it["problems"] == serde_json::json!([]));
@@ -279,7 +291,9 @@ fn a_session_that_no_leader_noted_is_waited_out() {
     hub.server.wait_until_sprung();
     replace_leader(&mut farm, 0);
     let job = hub.queue("org", Job::of_main(":"));
-    bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else listens for `org`"));
+    bridge_when(&farm, |it| {
+        it["problems"].to_string().contains("another listener holds the session for `org`")
+    });
     hub.front.emulator.expire_session(hub.set("org"));
     assert_eq!(hub.result(job), "succeeded");
 }
@@ -309,7 +323,7 @@ fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_jo
     hub.bridge(&farm, &["--labels", "org", "--idle", "8s", "--runner", "own"]);
     assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
     assert_eq!(ends(&farm, 2), ["failure", "success"]);
-    assert!(farm.stead(&["explain", "2"]).contains("attempt 1 at broken"));
+    assert!(farm.stead(&["explain", "2"]).contains("attempt 1 on broken"));
 }
 
 #[test]
@@ -319,7 +333,7 @@ fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group
     let (set, emulator) = (hub.set("org"), &hub.front.emulator);
     let url = format!("{}/org", hub.server.url);
     let moved = refused(&farm, &["bridge", "github", &url, "--labels", "org", "--group", "other"]);
-    assert!(moved.contains("its scale sets are in another group"), "{moved}");
+    assert!(moved.contains("the bridge has scale sets in the current group"), "{moved}");
 
     farm.kill_9(0);
     emulator.expire_session(set);
@@ -332,7 +346,7 @@ fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group
     let before = asked();
     // Long after its first look at what waits.
     wait_for("it to ask again and again", || asked() >= before + 5);
-    let bridge = bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else"));
+    let bridge = bridge_when(&farm, |it| it["problems"].to_string().contains("another listener"));
     assert_eq!((&bridge["hired"], hub.runners()), (&0.into(), 0));
 }
 
@@ -345,7 +359,7 @@ fn a_limit_of_calls_is_kept_and_told_of_where_agents_meet_it() {
     let (began, job) = (Instant::now(), hub.queue("org", Job::of_main(":")));
     assert_eq!(hub.result(job), "succeeded");
     assert!(began.elapsed() >= rest);
-    assert!(farm.logs().contains("a bridge has a problem"));
+    assert!(farm.logs().contains("bridge has a problem"));
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
     let steps = ["success()", "always()", "failure()", "cancelled()"]
         .map(|when| json!({"run": server.script("mark fork"), "if": when}));
     let (conclusion, log) = it.run(Job::of_fork(""), json!({"steps": steps}));
-    assert!(conclusion == "failed" && log.contains("this job is a fork's"), "{log}");
+    assert!(conclusion == "failed" && log.contains("this job comes from a fork"), "{log}");
     // What our own steps are held to: SIGPIPE is ignored, and the input is a pipe.
     let run = "{ while echo line; do :; done; } 2>&- | grep -q line; test -p /dev/stdin; exit 3";
     let (conclusion, log) =

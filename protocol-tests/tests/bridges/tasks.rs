@@ -55,7 +55,7 @@ fn a_job_gets_what_its_forge_gives_and_nothing_of_the_projects_and_the_forge_hea
         (
             json!({"steps": [{"run": "${{ nonsense( }}"}]}),
             "failure",
-            "The farm cannot run this job: ci.yml:",
+            "Steading cannot run this job: ci.yml:",
         ),
         (json!({"uses": "./other.yml"}), "failure", "calls the workflow `./other.yml`"),
     ] {
@@ -83,7 +83,7 @@ fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_
     let withdrawn = of_fork(json!({"label": "", "repo": {"full_name": "org/repo"}}));
     assert_eq!(forge.ended(forge.queue("org", &[":"])).0, "success");
     let waits = forge.task(fork, |task| task.updates > 1).rows.join("\n");
-    assert!(waits.contains("Waits in the farm as run 1") && waits.contains("foreign"), "{waits}");
+    assert!(waits.contains("Queued as Steading run 1") && waits.contains("foreign"), "{waits}");
     forge.stop(withdrawn, "cancelled");
     bridge_when(&farm, |it| it["queued"] == 1);
     let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
@@ -172,7 +172,7 @@ fn a_spot_job_whose_agent_dies_begins_again_and_the_forge_shows_one_job_but_anot
     let (result, log) = forge.ended(spot);
     let said = [
         "first on a0",
-        "begins again from its first step: its agent fell silent",
+        "Restarting the job from its first step: lost contact with the agent",
         "first on other",
         "\nsecond\nJob succeeded",
     ];
@@ -216,7 +216,7 @@ fn at_a_spot_notice_a_job_is_handed_on_at_once_and_prefers_a_machine_that_stays(
     let (result, log) = forge.ended(task);
     assert!(
         result == "success"
-            && log.contains("begins again from its first step: its machine was taken away"),
+            && log.contains("Restarting the job from its first step: its machine was preempted"),
         "{log}"
     );
 }
@@ -243,8 +243,11 @@ fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_fo
         forge.server.marked("done", 1);
     });
     let log = forge.ended(spot).1;
-    assert!(log.contains("while away\n##[warning]the job stood still for "), "{log}");
-    assert!(log.ends_with(" s: its agent heard no coordinator\nJob succeeded"), "{log}");
+    assert!(log.contains("while away\n##[warning]the job was paused for "), "{log}");
+    assert!(
+        log.ends_with("s because its agent could not reach a coordinator\nJob succeeded"),
+        "{log}"
+    );
     assert_eq!(ends(&farm, 3), ["success"; 3]);
 }
 
@@ -280,7 +283,7 @@ call UpdateTask '{{"state":{{"result":"RESULT_SUCCESS"}}}}' >/dev/null
     ok(&farm, &["cancel", "run-1"]);
     assert_eq!(
         forge.ended(ended),
-        ("failure".into(), "The farm has ended the runner: cancelled".into())
+        ("failure".into(), "Steading stopped the runner: cancelled".into())
     );
 
     (2..=6).for_each(|id| forge.server.open(&format!("end-{id}")));

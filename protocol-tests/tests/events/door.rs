@@ -80,12 +80,13 @@ fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends
     assert!(
         get("/runs/3/jobs/3/steps/2?raw").body().starts_with("its own words\n")
             && get("/runs/run-3").status() == 200
-            && !get("/runs/3").body().contains("Retry")
+            && !get("/runs/3").body().contains("Re-run")
     );
     let retry =
         |origin: &str| post("/runs/3/retry", &[("cookie", &cookie), ("origin", origin)]).status();
     assert_eq!(retry(url), 403);
     site.say("grant add ada run --project web");
+    assert!(get("/runs/3").body().contains("Re-run"));
     assert_eq!(
         [
             retry("null"),
@@ -134,7 +135,7 @@ fn beyond_loopback_the_page_wants_a_certificate_and_then_its_cookie_is_the_hosts
     let farm = steading_protocol_tests::farm::Farm::new(crate::STEAD);
     let words = ["coordinator", "--data-dir", "c", "--listen", "unix:s", "--http"];
     let refused = farm.stead(&[&words[..], &["0.0.0.0:0"]].concat());
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("say --http-cert"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("pass --http-cert"), "{refused:?}");
 
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     std::fs::write(

@@ -51,7 +51,7 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
         });
         let run = &get("/projects/web/environments")["environments"][0]["requests"][0]["run_id"];
         browser.open(&format!("{}/runs/{run}", site.front.url));
-        browser.follow("See what it asks for");
+        browser.follow("Review deployment");
         assert_eq!(browser.value("location.href"), page);
         browser.wait_for_text(title);
         check(&mut browser, "environments", &["web", "Environments", "production", "staging"]);
@@ -59,7 +59,7 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
         hub.status(&site, &commit, "ship.yml", "success");
     }
     browser.follow("Releases");
-    browser.wait_for_text("live in production, staging");
+    browser.wait_for_text("Live in production, staging");
     check(&mut browser, "releases", &["web", "Releases"]);
 
     // Where a job has deployed is a link only if that leads into the web.

@@ -33,18 +33,16 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
     println!("from `stead forge add` to a green check: {:?}", began.elapsed());
     assert!(
         site.say("project check web").ends_with(
-            "nothing is missing: the next push gets its check, and `stead web` shows it\n"
+            "setup is complete: the next push will get a commit status, and you can follow its run with `stead web`\n"
         )
     );
 
     let narrow = gitea.run("admin user generate-access-token -u boss -t narrow --scopes read:repository,read:user --raw");
     std::fs::write(site.farm.farm().dir().join("narrow"), narrow).unwrap();
     site.say("forge add home --token-file narrow");
-    assert!(
-        site.attempt("project check web")
-            .1
-            .contains("MISSING  the token may not write to boss/web")
-    );
+    assert!(site.attempt("project check web").1.contains(
+        "MISSING  cannot report commit statuses for boss/web: give the token and its user write"
+    ));
     site.say("forge add home --token-file token");
 
     let second = put(&gitea, &gitea.token, "boss", "main", ("second", ""));
@@ -67,10 +65,13 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
     send(&|it| *it.uri_mut() = "/hooks/nobody".parse().unwrap());
     let answers: Vec<String> = site.front.hooks.lock()[2..]
         .iter()
-        .map(|(_, status, text)| format!("{status} {text:.22}"))
+        .map(|(_, status, text)| format!("{status} {text:.26}"))
         .collect();
-    let [old, unfit, none] =
-        ["202 left to the next poll:", "202 its body is not that o", "404 no project here has a "];
+    let [old, unfit, none] = [
+        "202 deferred to the next poll:",
+        "202 the payload is not a `rele",
+        "404 project not found, or the ",
+    ];
     assert_eq!(answers, [old, old, unfit, none, none, none]);
     assert_eq!((site.runs().len(), site.events().len()), (2, 3));
 
@@ -87,8 +88,8 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
     site.until("the farm to say so", || {
         let (code, said) = site.attempt("status");
         code == 3
-            && said.contains("boss/web: statuses wait: cannot reach")
-            && said.contains("boss/web: events wait")
+            && said.contains("boss/web: cannot report commit statuses: cannot reach")
+            && said.contains("boss/web: cannot process events")
     });
     while let Some(left) =
         Duration::from_secs(size("STEADING_AWAY_S", 0)).checked_sub(away.elapsed())
@@ -133,7 +134,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
         .unwrap();
     assert_eq!(
         status(&site, &gitea, &commit, "steading (pull_request)", "pending")["description"],
-        "waits for approval"
+        "Waiting for approval"
     );
     let merge = || ask(&gitea.token, Method::POST, "/pulls/1/merge", json!({"Do": "merge"}));
     site.until("the merge to be refused", || merge().unwrap_err().contains("status checks"));
@@ -145,7 +146,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     site.say("approve 2 --project web");
     assert_eq!(
         status(&site, &gitea, &commit, "docs.yml", "success")["description"],
-        "not needed: no path matches"
+        "skipped: no changed file matches the path filter"
     );
     status(&site, &gitea, &commit, CI, "success");
     assert!(
@@ -209,7 +210,7 @@ fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_g
             .hooks
             .lock()
             .iter()
-            .any(|it| it.0.headers()["x-gitea-event"] == "delete" && it.2.starts_with("noted"))
+            .any(|it| it.0.headers()["x-gitea-event"] == "delete" && it.2.starts_with("accepted"))
     });
 }
 

@@ -38,17 +38,17 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
     hub.deliver("pull_request", &first);
     assert_eq!(
         hub.status(&site, &commit_of(&first), "steading (", "pending")["description"],
-        "waits for approval"
+        "Waiting for approval"
     );
     // It changes behind the approver's back, and the hook of that is late.
     let second = hub.pull(2, 5, "A stranger's", &[("two.txt", "")]);
     hub.deliver("pull_request", &second);
     hub.status(&site, &commit_of(&first), "steading (", "error");
-    assert!(site.attempt("approve 4 --project web").1.contains("event has ended"));
+    assert!(site.attempt("approve 4 --project web").1.contains("the event is finished"));
     assert!(
         site.attempt(&format!("approve 5 --project web --commit {}", commit_of(&first)))
             .1
-            .contains("another commit")
+            .contains("a different commit")
     );
     assert_eq!(site.runs().len(), 1, "nothing was even imported");
 
@@ -63,7 +63,7 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
     hub.deliver("pull_request", &third);
     hub.pull(2, 5, "A stranger's", &[("four.txt", "")]);
     let (code, said) = site.attempt("approve 6 --project web");
-    assert!(code == 1 && said.contains("a newer commit took its place"), "{said}");
+    assert!(code == 1 && said.contains("superseded by a newer commit"), "{said}");
     assert!(hub.statuses(&commit_of(&third), "ci.yml").is_empty());
 }
 
@@ -104,7 +104,8 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
 
     let (names, event) = ran(&hub.push("main", "Code", &[("code", "")]));
     assert!(
-        names == "all.yml" && event["notes"].to_string().contains("docs.yml: its filter of paths"),
+        names == "all.yml"
+            && event["notes"].to_string().contains("docs.yml: the workflow's path filter"),
         "{names} {event}"
     );
     assert!(site.log_of(&event).contains("key-true"));
@@ -124,7 +125,7 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
             && site.log_of(&event).contains(lost["before"].as_str().unwrap()),
         "{names}"
     );
-    assert!(hub.deliver("push", &lost).starts_with("202 left to the next poll"));
+    assert!(hub.deliver("push", &lost).starts_with("202 deferred to the next poll"));
 
     // Pushed and taken back, and the hooks cross.
     let wrong = hub.commit("topic", "Wrong", &[]);
@@ -134,16 +135,19 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
     let mut back = worse.clone();
     (back["before"], back["after"]) = (worse["after"].clone(), wrong["after"].clone());
     hub.deliver("push", &back);
-    assert!(hub.deliver("push", &worse).starts_with("202 left to the next poll"));
+    assert!(hub.deliver("push", &worse).starts_with("202 deferred to the next poll"));
     assert_eq!(
         ran(&hub.push("main", "Nothing [skip ci]", &[])).1["notes"],
-        json!(["its message says `[skip ci]`"])
+        json!(["skipped: the commit message contains `[skip ci]`"])
     );
     let mut of_bot = hub.commit("main", "By a workflow", &[]);
     of_bot["sender"]["login"] = "helper".into();
     hub.deliver("push", &of_bot);
     let commit = of_bot["after"].as_str().unwrap();
-    assert_eq!(ran(commit).1["notes"], json!(["what `helper` does starts nothing"]));
+    assert_eq!(
+        ran(commit).1["notes"],
+        json!(["events caused by the bot account `helper` do not start runs"])
+    );
 
     hub.git(&["tag", "--annotate", "--message=One", "v1", commit]);
     let mut tag = of_bot.clone();
@@ -164,7 +168,8 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
     hub.commit("main", "Its hook is lost", &[]);
     let said = site.attempt("project check web").1;
     assert!(
-        said.contains("MISSING  .github/workflows/docs.yml:2:") && said.contains("came by no hook"),
+        said.contains("MISSING  .github/workflows/docs.yml:2:")
+            && said.contains("no webhook was received for the last push"),
         "{said}"
     );
 }
@@ -206,7 +211,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
         "{log}"
     );
     let said = site.say("project add web --repository hub:acme/web --no-hook");
-    assert!(said.contains("acme/web is called acme/shop now"), "{said}");
+    assert!(said.contains("acme/web was renamed to acme/shop"), "{said}");
 
     let asks = hub.pull(1, 5, "A stranger's", &[])["pull_request"]["head"]["sha"]
         .as_str()
@@ -214,18 +219,21 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
         .to_owned();
     assert_eq!(site.event_of(&asks, "asks")["cause"], "poll");
     hub.state.lock().pulls.clear();
-    assert_eq!(site.event_of(&asks, "done")["notes"], json!(["it has gone, and never ran"]));
+    assert_eq!(
+        site.event_of(&asks, "done")["notes"],
+        json!(["pull request closed or branch deleted before approval"])
+    );
 
     hub.git(&["branch", "refs/tags/v9", "topic"]);
     let run = site.say("dispatch hand --project web --ref topic -i size=m");
     assert!(site.log_of(&json!({"runs": [run.trim()]})).contains("size m on topic by admin:root"));
     for (words, want) in [
-        ("hand -i size=l", "want one of s, m"),
-        ("ci", "it does not run on `workflow_dispatch`"),
+        ("hand -i size=l", "expected one of s, m"),
+        ("ci", "the workflow has no `workflow_dispatch` trigger"),
         ("none", "`refs/heads/main` has no workflow `none`"),
-        ("hand --ref refs/pull/1/head", "is no branch and no tag"),
-        ("hand --ref nowhere", "acme/shop has no `refs/heads/nowhere`"),
-        ("hand --ref refs/tags/v9", "has no `refs/tags/v9`"),
+        ("hand --ref refs/pull/1/head", "is not a branch or tag"),
+        ("hand --ref nowhere", "acme/shop has no ref `refs/heads/nowhere`"),
+        ("hand --ref refs/tags/v9", "has no ref `refs/tags/v9`"),
     ] {
         let (code, said) = site.attempt(&format!("dispatch {words} --project web"));
         assert!(code > 0 && said.contains(want), "{words}: {said}");
@@ -270,10 +278,10 @@ fn a_forge_that_falters_is_asked_again_when_it_says_and_a_retry_is_told_anew() {
     site.say(&format!("retry {run}"));
     assert_eq!(
         hub.status(&site, &commit, "ci.yml", "success")["description"],
-        format!("{run} passed when it was retried")
+        format!("Successful after a retry ({run})")
     );
 
-    assert!(site.attempt("forge remove hub").1.contains("`acme/web` is at this forge"));
+    assert!(site.attempt("forge remove hub").1.contains("`acme/web` still uses this forge"));
     site.say("project set web --repository=");
     assert!(hub.deliver("push", &hub.commit("main", "Nobody's", &[])).starts_with("404"));
     site.say("forge remove hub");
@@ -286,9 +294,11 @@ fn while_git_is_away_or_refuses_the_token_a_push_waits_and_nothing_is_added_by_h
     for status in [502, 403] {
         hub.state.lock().git_says = Some(status);
         let (code, said) = site.attempt("project check web");
-        assert!(code == 3 && said.contains("the branches of acme/web cannot be read"), "{said}");
+        assert!(code == 3 && said.contains("cannot list the branches of acme/web"), "{said}");
         let commit = hub.push("main", "Meanwhile", &[]);
-        site.until("status to tell", || site.attempt("status").1.contains("cannot be fetched"));
+        site.until("status to tell", || {
+            site.attempt("status").1.contains("cannot fetch the commit")
+        });
         hub.state.lock().git_says = None;
         hub.status(&site, &commit, "ci.yml", "success");
         assert!(hub.statuses(&commit, "").iter().all(|it| it["state"] != "failure"));
@@ -299,7 +309,7 @@ fn while_git_is_away_or_refuses_the_token_a_push_waits_and_nothing_is_added_by_h
     );
     hub.state.lock().git_says = Some(502);
     let (_, said) = site.attempt("project add web --repository hub:acme/web");
-    assert!(said.contains("so it is not added"), "{said}");
+    assert!(said.contains("the repository was not added"), "{said}");
     assert!(!site.say("forge list").contains("acme/web"));
     hub.state.lock().git_says = None;
     let said = site.say("project add web --repository hub:acme/web");
@@ -344,10 +354,10 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
     hub.status(&site, &late, "ci.yml (pull_request)", "failure");
     assert!(hub.statuses(&late, "").iter().all(|it| it["state"] != "success"));
     let taken_back = hub.status(&site, &never, "ci.yml (pull_request)", "failure");
-    assert_eq!(taken_back["description"], "not tested with its base");
+    assert_eq!(taken_back["description"], "Not tested against the new base branch");
     let last =
         site.event(|it| it["number"] == 6 && (it["state"] == "failed" || it["state"] == "done"));
-    assert!(last["notes"].to_string().contains("has conflicts"), "{last}");
+    assert!(last["notes"].to_string().contains("has merge conflicts"), "{last}");
 
     // It goes back, and somebody has the first move tried again.
     (pulls[1]["action"], pulls[1]["changes"]) =
@@ -360,7 +370,7 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
     site.attempt("approve 5 --project web");
     site.until("the move to be given up", || {
         hub.statuses(&never, "steading (").last().unwrap()["description"]
-            == "it was moved to another base since"
+            == "the pull request's base branch has changed"
     });
     assert_eq!(hub.statuses(&never, "ci.yml").last().unwrap()["state"], "success");
 
@@ -420,13 +430,17 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
     site.event(|it| it["number"] == moved && it["state"] != "waits");
     tell("closed", "ada");
     let moved = site.event(|it| it["number"] == moved && it["state"] == "done");
-    assert_eq!(moved["notes"][0], "it has gone, and never ran");
+    assert_eq!(moved["notes"][0], "the pull request was closed before its workflows ran");
     hub.state.lock().git_says = None;
     assert_eq!(runs_of(tell("reopened", "ada")), 1);
 
     hub.state.lock().git_says = Some(404);
     tell("edited", "ada");
-    assert!(both("failure").iter().all(|it| it["description"] == "not tested with its base"));
+    assert!(
+        both("failure")
+            .iter()
+            .all(|it| it["description"] == "Not tested against the new base branch")
+    );
     hub.state.lock().git_says = None;
     tell("closed", "ada");
     assert_eq!(runs_of(tell("reopened", "ada")), 1);
@@ -445,7 +459,10 @@ fn a_pull_request_that_is_closed_before_its_turn_is_not_waited_for() {
     hub.state.lock().pulls.clear();
     hub.deliver("pull_request", &pull);
     let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap();
-    assert_eq!(site.event_of(commit, "done")["notes"][0], "it has gone, and never ran");
+    assert_eq!(
+        site.event_of(commit, "done")["notes"][0],
+        "the pull request was closed before its workflows ran"
+    );
     assert_eq!(hub.statuses(commit, ""), [""; 0]);
 }
 
@@ -467,7 +484,7 @@ fn no_check_is_green_by_another_pull_request_or_an_earlier_base_and_a_project_ca
     (first["action"], first["number"]) = ("opened".into(), 2.into());
     hub.deliver("pull_request", &first);
     let second = site.event(|it| it["pull"] == 2 && it["state"] == "done");
-    assert!(second["notes"].to_string().contains("its filter of paths"), "{second}");
+    assert!(second["notes"].to_string().contains("the workflow's path filter"), "{second}");
 
     for _ in 0..2 {
         site.say("project remove web --yes");

@@ -107,7 +107,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
         println!(
             "{path}: on the screen after {times:?} ms, of {most}; {} hits, and {} more to search",
             browser.value("document.querySelectorAll('.hits .number').length"),
-            browser.text().contains("Search on")
+            browser.text().contains("Search older logs")
         );
         times.iter().all(|ms| *ms <= most)
     };

@@ -79,7 +79,8 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     let json = site.json();
     let wake = || {
         site.until("one to execute, and one to wait", || {
-            json("/farm")["queue"].to_string().contains("the same step in another job") && end(&nap)
+            json("/farm")["queue"].to_string().contains("an identical step in another job")
+                && end(&nap)
         })
     };
     sign_in(&site, &mut browser);
@@ -93,9 +94,9 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
         json("/runs/3")["timeline"]["queued_ms"].as_u64() > Some(5_000)
             && json("/farm")["queue"]["total"] == 2
     });
-    browser.follow("Farm");
-    browser.wait_for_text("no agent has label `large`");
-    check(&mut browser, "farm", &["Farm", "Queue", "Agents"]);
+    browser.follow("Agents");
+    browser.wait_for_text("no agent has label large");
+    check(&mut browser, "farm", &["Agents", "Queue", "Registered agents"]);
     let _large = site.farm.start_agent("big", 2, &["--labels", "large"]);
     hub.status(&site, &first, "ci.yml", "failure");
     let all = json("/runs/3")["timeline"].take();
@@ -139,7 +140,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
             .as_str()
             .unwrap();
     browser.click(shared, 0);
-    browser.wait_for_text("shared from run-3");
+    browser.wait_for_text("Reused from another job in run-3");
     browser.value("scrollTo(0, 0)");
     check(&mut browser, "waterfall", &headings);
     browser.click("Graph", 0);
@@ -166,19 +167,19 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     let third = hub.push("main", "Use the sum", &[("src/total.py", "def total(prices): ...\n")]);
     wake();
     hub.status(&site, &third, "ci.yml", "failure");
-    assert!(json("/runs/7").to_string().contains("because the input `src/total.py` changed"));
+    assert!(json("/runs/7").to_string().contains("cache miss: the input `src/total.py` changed"));
     browser.open(&format!(
         "{}/runs/5?lens=waterfall&job={}",
         site.front.url, again["jobs"][1]["job_id"]
     ));
-    browser.wait_for_text("hit from run-3");
+    browser.wait_for_text("Cache hit from run-3");
     check(&mut browser, "hit", &["Add before", "Jobs", "Tests", "Annotations", "Artifacts"]);
     browser.follow("web");
     browser.follow("Cache");
-    browser.wait_for_text("3 hit(s)");
+    browser.wait_for_text("3 hits");
     check(&mut browser, "cache", &["web", "Cache"]);
     browser.follow("Tests");
-    browser.wait_for_text("fails since run-3");
+    browser.wait_for_text("Failing since run-3");
     check(&mut browser, "tests", &["web", "Tests", "Failed", "Flaky", "Slowest"]);
     browser.follow("Search");
     // The browser heeds `autofocus` when it next draws, which may be after the page is loaded.
@@ -236,7 +237,7 @@ fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
         (
             "/runs/3/artifact?name=all&path=../ci",
             "/error",
-            json!("`run-3` has no such artifact or file, or it is no longer kept"),
+            json!("artifact or file not found in `run-3`; it may have been deleted by retention"),
         ),
     ] {
         assert_eq!(json(path).pointer(pointer), Some(&want), "{path}: {}", json(path));

@@ -77,7 +77,7 @@ impl Site {
     /// Where a coordinator has its page since it last started.
     fn learn(&self, number: usize) {
         let log = self.farm.farm().log(&format!("c{number}"));
-        let url = log.lines().rev().find_map(|line| line.strip_prefix("page on ")).unwrap();
+        let url = log.lines().rev().find_map(|line| line.strip_prefix("web UI on ")).unwrap();
         self.front.replicas.lock().insert(number, url.to_owned());
     }
 

@@ -45,7 +45,8 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     site.say(&format!("retry {old}"));
     site.say(&format!("watch {old}"));
     site.until("the farm to say so", || {
-        site.say("notify list --project web").contains("- chat: it is answered with 503")
+        site.say("notify list --project web")
+            .contains("- chat: the webhook responded with status 503")
     });
     site.restart(site.farm.leader());
     *it.status.lock() = 200;

@@ -40,8 +40,8 @@ if [ $part = checkout ] && [ -e broken ] && [ $GITHUB_RUN_ATTEMPT = 1 ]; then
 fi
 "#;
 
-const DEPLOY: &str = "{workflow_dispatch: {inputs: {region: {description: where to, type: choice, options: [north, south]}, \
-                      reason: {description: for the log}}}, schedule: [cron: '0 3 29 2 *']}";
+const DEPLOY: &str = "{workflow_dispatch: {inputs: {region: {description: Target region, type: choice, options: [north, south]}, \
+                      reason: {description: Recorded in the log}}}, schedule: [cron: '0 3 29 2 *']}";
 
 /// Signs in as its link says.
 pub(super) fn sign_in(site: &Site, browser: &mut Browser) {
@@ -63,7 +63,7 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     let broken = hub.push("rounding", "Round prices before they are added", &[("broken", "")]);
     let link =
         hub.status(&site, &broken, "ci.yml", "failure")["target_url"].as_str().unwrap().to_owned();
-    hub.deliver("pull_request", &hub.pull(12, 5, "Mend a typo in the receipt", &[("typo", "")]));
+    hub.deliver("pull_request", &hub.pull(12, 5, "Fix a typo in the receipt", &[("typo", "")]));
     browser.call("Emulation.setScriptExecutionDisabled", json!({"value": true}));
 
     browser.open(&link);
@@ -82,9 +82,9 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     );
     browser.follow("401");
     let permalink = browser.value("location.href");
-    browser.follow("All jobs of run-5");
+    browser.follow("All jobs in run-5");
     check(&mut browser, "run", &["Round prices", "Jobs", "Annotations", "Summaries"]);
-    browser.follow("Retry what failed");
+    browser.follow("Re-run failed jobs");
     hub.status(&site, &broken, "ci.yml", "success");
     browser.open(permalink.as_str().unwrap());
     assert!(
@@ -97,10 +97,10 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
 
     picture(&mut browser, "permalink");
     browser.follow("web");
-    browser.follow("Events");
-    check(&mut browser, "events", &["web", "Events"]);
-    browser.follow("Mend a typo");
-    check(&mut browser, "event", &["Mend a typo", "Runs"]);
+    browser.follow("Triggers");
+    check(&mut browser, "events", &["web", "Triggers"]);
+    browser.follow("Fix a typo");
+    check(&mut browser, "event", &["Fix a typo", "Runs"]);
     browser.follow("Approve and run");
     site.log_of(&site.event(|it| {
         it["pull"] == 12 && it["approved_by"] == "admin:root" && it["state"] == "done"
@@ -118,12 +118,12 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     browser.follow("web");
     check(&mut browser, "runs", &["web", "Runs"]);
     browser.follow("Deploy");
-    browser.follow("Cancel the run");
+    browser.follow("Cancel run");
     // Its job goes on, and no button has come under the pointer.
     assert_eq!(browser.value("document.querySelector('#force button').checkVisibility()"), false);
     browser.value("document.querySelector('.top summary').focus()");
     browser.press("Enter");
-    browser.follow("End jobs with always()");
+    browser.follow("Force cancel, including always() jobs");
     hub.status(&site, asked["commit"].as_str().unwrap(), "deploy.yml", "error");
     browser.open(&format!("{}/runs/{}", site.front.url, run.trim_start_matches("run-")));
     assert_eq!(browser.value("document.querySelector('#retry button').checkVisibility()"), false);
@@ -268,17 +268,18 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     site.farm.kill_9(one);
     site.farm.kill_9(other);
     browser.open(link.as_str().unwrap());
-    browser.wait_for_text("The farm does not answer");
+    browser.wait_for_text("Service unavailable");
     site.farm.start_coordinator(one);
     browser.wait_until(ON_SCREEN);
 }
 
 #[test]
 fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
-    let Some(mut browser) = Browser::start() else { return };
+    let Some((mut browser, mut agents)) = Browser::start().zip(Browser::start()) else { return };
     let mut site = Site::start(3);
     let script = format!("echo before; {}; echo after; {}", site.gate("one"), site.gate("two"));
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
+    let ci = workflow("push", &script) + "        name: Test\n    name: test\n";
+    let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
     // The page is the leader's own, for as long as that lives.
     let leader = site.farm.leader();
     let all = std::mem::take(&mut *site.front.replicas.lock());
@@ -287,8 +288,11 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
         .lock()
         .extend(all.into_iter().map(|(number, url)| ((number + 3 - leader) % 3, url)));
     sign_in(&site, &mut browser);
-    hub.push("main", "Goes on", &[]);
-    browser.follow("Goes on");
+    // Only the Agents page names the leader, so it stays open in a second browser.
+    sign_in(&site, &mut agents);
+    agents.follow("Agents");
+    hub.push("main", "Add a discount code", &[]);
+    browser.follow("Add a discount code");
     browser.wait_until("document.querySelector('.to-log')");
     let job = browser.value("document.querySelector('.to-log').href");
     browser.open(job.as_str().unwrap());
@@ -297,17 +301,19 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     // All that is ever shown, but for the clocks.
     browser.value(
         "window.shown = new Set(); const note = () => { const all = document.body.cloneNode(true);
-           all.querySelectorAll('#leader, .took').forEach(it => it.remove()); shown.add(all.innerHTML) };
+           all.querySelectorAll('.took').forEach(it => it.remove()); shown.add(all.innerHTML) };
          note(); new MutationObserver(note).observe(document.body, {subtree: true, childList: true, attributes: true})",
     );
-    let name = browser.value("leader.innerText");
+    let names_a_leader = r"/^Leader: coordinator \d+$/.test(leader.innerText)";
+    agents.wait_until(names_a_leader);
+    // A reload would lose `window.first`.
+    let name = agents.value("window.first = leader.innerText");
     site.farm.kill_9(site.farm.leader());
-    browser
-        .wait_until(&format!("leader.innerText.endsWith('leads') && leader.innerText != {name}"));
+    agents.wait_until(&format!("{names_a_leader} && window.first && leader.innerText != first"));
     let took = browser.value("document.querySelector('.took').innerText");
     browser.wait_until(&format!("document.querySelector('.took').innerText != {took}"));
     assert_eq!(browser.value("shown.size"), 1, "{:#}", browser.value("[...shown]"));
-    println!("{name} became {}", browser.value("leader.innerText"));
+    println!("{name} became {}", agents.value("leader.innerText"));
 
     picture(&mut browser, "live");
     site.open("one");

@@ -45,27 +45,31 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
         number += 1;
         assert_eq!(
             hub.deliver(kind, example),
-            "202 it is not of the project's repository",
+            "202 the payload is for a different repository than the project's",
             "{kind}"
         );
         let (ours, action) =
             (as_ours(example, number, false), example["action"].as_str().unwrap_or_default());
         let want = match (kind, action) {
-            _ if !example["repository"].is_object() => "it is not of the project's repository",
-            ("push", _) if example["deleted"] == true => "noted",
-            ("pull_request", "closed") => "noted",
+            _ if !example["repository"].is_object() => {
+                "the payload is for a different repository than the project's"
+            }
+            ("push", _) if example["deleted"] == true => "accepted",
+            ("pull_request", "closed") => "accepted",
             ("push", _) | ("merge_group", "checks_requested") | ("release", "published") => "event",
             ("pull_request", "opened" | "synchronize" | "reopened" | "labeled") => "event",
-            ("release", _) if example["release"]["draft"] == true => "its body is not",
-            ("pull_request" | "release", _) => "no workflow of the default branch listens",
-            _ if OF_STRANGERS.contains(&kind) => &format!("`{kind}` gives a stranger's words"),
-            ("ping", _) => "the hook arrives",
-            _ => "events of this kind start nothing",
+            ("release", _) if example["release"]["draft"] == true => "the payload is not a",
+            ("pull_request" | "release", _) => "no workflow on the default branch is triggered",
+            _ if OF_STRANGERS.contains(&kind) => {
+                &format!("`{kind}` events are not supported, because they pass untrusted input")
+            }
+            ("ping", _) => "ping received",
+            _ => "this event type is not supported",
         };
         if want == "event" {
             assert_eq!(
                 hub.deliver(kind, &ours),
-                "202 it is more than a day old",
+                "202 the event is more than a day old",
                 "{kind} {action}"
             );
         }
@@ -73,7 +77,8 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
         for other in KINDS.iter().filter(|other| **other != kind) {
             let said = hub.deliver(other, &fresh);
             assert!(
-                said.starts_with("202 its body is not") || said.starts_with("202 it is not of"),
+                said.starts_with("202 the payload is not a")
+                    || said.starts_with("202 the payload is for a different"),
                 "{kind} {action} as {other}: {said}"
             );
         }
@@ -82,12 +87,12 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
         if want == "event" {
             check(&site.events()[0], kind, &fresh);
             let again = hub.deliver(kind, &fresh);
-            assert_eq!(again, format!("{said}, as before"));
+            assert_eq!(again, format!("{said} (already received)"));
         }
         *seen.entry(want.to_owned()).or_default() += 1;
     }
     println!("{number} payloads of {} kinds: {seen:#?}", kinds.len());
-    assert!(seen["event"] > 10 && seen["noted"] > 2);
+    assert!(seen["event"] > 10 && seen["accepted"] > 2);
 }
 
 fn check(event: &Value, kind: &str, payload: &Value) {

@@ -100,7 +100,7 @@ fn a_test_that_fails_one_time_in_five_is_flaky_after_ten_runs_and_one_that_a_com
         ("mended ...FF.....", &"run-7".into())
     );
     assert!(site.say("tests run-4").contains("failed   ...F  shop mended  since run-4: no\n"));
-    assert!(site.say("tests --project web --ref other").starts_with("no tests"));
+    assert!(site.say("tests --project web --ref other").starts_with("no test results found"));
 }
 
 /// Its legs' lists differ in one name, and it deals to more legs than there are. Its first attempt cannot load a file.
@@ -137,7 +137,8 @@ fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
     );
     let (log, json) = (site.say(&format!("logs {run}")), site.json());
     assert!(
-        log.contains("has dealt other tests") && log.contains("the matrix has 2 legs"),
+        log.contains("split a different list of tests")
+            && log.contains("the matrix has only 2 jobs"),
         "{log}"
     );
     let view = json(&format!("/runs/{run}"));

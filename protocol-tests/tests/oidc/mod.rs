@@ -86,7 +86,7 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
     let event = r#"{"pull_request": {"number": 7, "head": {"repo": {"full_name": "eve/web"}}}}"#;
     std::fs::write(farm.farm().dir().join("event.json"), event).unwrap();
     let answer = vouched(&["--event", "pull_request", "--event-payload", "event.json"]);
-    assert_eq!(answer["msg"], "this job gets no identity token: its run is a stranger's");
+    assert_eq!(answer["msg"], "cannot issue an identity token for this job: the run is untrusted");
 }
 
 #[test]

@@ -21,14 +21,14 @@ use steading_protocol_tests::farm::wait_for;
 use super::{said, well};
 use crate::STEAD;
 
-const REFUSED: &str = "the identity token stands for nobody here";
+const REFUSED: &str = "the identity token was not accepted";
 
 #[test]
 fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     let (farm, system) = (Cluster::without_agents(STEAD, 1), System::start());
     let add = ["issuer", "add", "ci", "--url", &system.url, "--claim"];
     let for_all = farm.output(&[&add[..], &["ref=refs/heads/main"]].concat());
-    assert!(said(&for_all).contains("anybody with an account"), "{}", said(&for_all));
+    assert!(said(&for_all).contains("any account at the issuer"), "{}", said(&for_all));
     let pin = system.add_to(&farm, &[]);
     let with = |token: String| {
         job(&farm, &pin, &["runs"]).env("STEADING_ID_TOKEN", token).output().unwrap()
@@ -47,10 +47,10 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     let other_key = System { url: system.url.clone(), ..System::start() };
     let mut answers = Vec::new();
     for (token, logged) in [
-        (system.token("a cloud", json!({})), "its `aud` is"),
-        (system.token(&audience, json!({"exp": now_s() - 1})), "it has expired"),
-        (system.token(&audience, json!({"repository_id": "8"})), "its `repository_id` is"),
-        (other_key.token(&audience, json!({})), "no key of `ci` signed it"),
+        (system.token("a cloud", json!({})), "claim `aud` is"),
+        (system.token(&audience, json!({"exp": now_s() - 1})), "the token has expired"),
+        (system.token(&audience, json!({"repository_id": "8"})), "claim `repository_id` is"),
+        (other_key.token(&audience, json!({})), "not signed by a known key of issuer `ci`"),
     ] {
         answers.push(said(&with(token)));
         assert!(farm.logs().contains(logged), "{}", farm.logs());
@@ -58,7 +58,7 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     assert!(answers.iter().all(|it| *it == answers[0] && it.contains(REFUSED)), "{answers:?}");
     let mut elsewhere = job(&farm, &"0".repeat(64), &["runs"]);
     let elsewhere = said(&elsewhere.env("STEADING_ID_TOKEN", good()).output().unwrap());
-    assert!(elsewhere.contains("no coordinator of this farm"), "{elsewhere}");
+    assert!(elsewhere.contains("not a coordinator of this farm"), "{elsewhere}");
     it_lasts_a_quarter_of_an_hour_and_is_not_renewed(&farm, &pin, good());
 
     // The system has changed its key.
@@ -111,7 +111,10 @@ fn it_lasts_a_quarter_of_an_hour_and_is_not_renewed(farm: &Cluster, pin: &str, t
         assert!((before_s + 900..=now_s() + 900).contains(&ends_s));
         let mut join = JoinClient::new(tls::channel(&endpoint, identity).unwrap());
         let refusal = join.renew(v1::RenewRequest::default()).await.unwrap_err();
-        assert_eq!(refusal.message(), "what was given for an identity token is not renewed");
+        assert_eq!(
+            refusal.message(),
+            "a certificate obtained with an identity token cannot be renewed"
+        );
     });
 }
 

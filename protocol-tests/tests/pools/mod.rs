@@ -178,7 +178,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     story.kubelet.shut_down(&spot);
     story.wait_for("the failed pod to go", |story| story.kubelet.pods()[&spot].is_gone);
     pod::were_handed_back(&story.farm, &run, noticed);
-    let why = "so `reports` takes over: 0/1 nodes are available";
+    let why = "(falling back to pool `reports`): 0/1 nodes are available";
     story.wait_for("a reason", |story| story.farm.stead(&["status"]).contains(why));
     println!("{}", story.farm.stead(&["agents"]));
     story.shows(r#"steading_pool_jobs_queued{pool="agents"} 16"#);
@@ -200,7 +200,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     // Neither a slip nor a new template ends what runs.
     story.set("reports", "max=many");
     story.wait_for("a reason", |story| {
-        story.farm.stead(&["status"]).contains("is `many`, want a number")
+        story.farm.stead(&["status"]).contains("is `many`: expected a number")
     });
     story.shows("steading_pools_failing 1");
     story.set("reports", "max=1 labels=New");
@@ -225,17 +225,19 @@ fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
     story.plane.add_nodes("agents", 1);
     kubectl("create quota none --hard=pods=0");
     story.set("agents", "min=1");
-    says("pool `agents`: a pod was not made: pods \"agents-");
+    says("pool `agents`: cannot create a pod: pods \"agents-");
     kubectl("delete secret agent-token");
-    says("the pools are not kept: read the agents' token: secrets \"agent-token\" not found");
+    says(
+        "cannot autoscale the pools: cannot read the Secret with the agents' join token: secrets \"agent-token\" not found",
+    );
     kubectl("delete rolebinding pools");
-    says("the pools are not kept: list the templates: podtemplates is forbidden");
+    says("cannot autoscale the pools: cannot list PodTemplates: podtemplates is forbidden");
     story.plane.set_token("coordinator", "over");
-    says("the pools are not kept: list the templates: Unauthorized");
+    says("cannot autoscale the pools: cannot list PodTemplates: Unauthorized");
     story.plane.set_token("coordinator", &story.plane.kubectl("-n steading create token steading"));
     kubectl("delete quota none");
     story.plane.kubectl(&format!("apply -k {}", manifests().join("agents").display()));
-    says("pool `agents`: 1 ready, 1 wanted");
+    says("pool `agents`: 1 ready, 1 desired");
     // A pool that is no more takes its pods along.
     kubectl("delete podtemplate agents");
     story.ends_empty();

@@ -68,7 +68,7 @@ fn a_name_with_a_new_key_and_a_token_that_ran_out_are_refused_with_what_helps() 
     connects("first", "one", &token);
     is_refused("wiped", "one", &token, "join with a token that is bound to the name");
     connects("second", "two", &token);
-    is_refused("third", "three", &token, "let an admin make a new one");
+    is_refused("third", "three", &token, "ask an admin to create a new token");
     // As a kubelet starts it again: with its folder, and the token of the moment.
     connects("third", "three", &farm.token(&["--role", "agent"]));
     connects("wiped", "one", &farm.token(&["--role", "agent", "--name", "one"]));

@@ -55,12 +55,17 @@ fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets
     let (mut shop, digest) = guarded(3);
     let run = shop.order("ada", &format!("promote {} production", &digest[..19]));
     asks(&shop, &run);
-    shop.refused("ada", &format!("approve {run} --yes"), "others have to approve it");
-    shop.refused("root", &format!("approve {run} --yes"), "none of the approvers");
-    shop.refused("bo", &format!("approve {run}"), "nothing was said");
-    shop.refused("bo", &format!("approve {run} --digest sha256:0000000000"), "something else");
+    shop.refused("ada", &format!("approve {run} --yes"), "another approver must approve it");
+    shop.refused("root", &format!("approve {run} --yes"), "is not an approver");
+    shop.refused("bo", &format!("approve {run}"), "not confirmed, so nothing was changed");
+    shop.refused(
+        "bo",
+        &format!("approve {run} --digest sha256:0000000000"),
+        "does not match the given --digest",
+    );
     assert!(
-        shop.say("bo", &format!("approve {run} --digest {digest}")).contains("1 of 2 approvals")
+        shop.say("bo", &format!("approve {run} --digest {digest}"))
+            .contains("1 of 2 required approvals")
     );
 
     // Votes and secrets are the farm's, and no leader's.
@@ -95,7 +100,9 @@ fn rules_change_as_they_ask_and_the_trail_cannot_be_changed_unseen() {
     let run = shop.order("ci", &format!("promote {digest} production"));
     asks(&shop, &run);
     shop.write("lower.yml", "{name: production, workflow: .github/workflows/deploy.yml}");
-    assert!(shop.say("root", "environment apply lower.yml").contains("request-3 asks for"));
+    assert!(
+        shop.say("root", "environment apply lower.yml").contains("request-3 proposes this change")
+    );
     shop.say("ada", "approve request-3 --yes");
     shop.say("root", &format!("approve {run} --yes --emergency outage"));
     shop.ends(&run, true);
@@ -106,7 +113,7 @@ fn rules_change_as_they_ask_and_the_trail_cannot_be_changed_unseen() {
     assert!(why.contains("not been live in `staging`") && why.contains("--sign-off"), "{why}");
     shop.say("bo", "approve request-2 --sign-off --yes");
     shop.say("bo", "approve request-3 --yes");
-    assert!(shop.ends(&next, false).contains("environment `production` was changed"));
+    assert!(shop.ends(&next, false).contains("the rules of environment `production` changed"));
 
     let whole = shop.say("root", "audit --seal");
     assert!(whole.contains("request.emergency") && whole.contains("outage"), "{whole}");
@@ -116,5 +123,5 @@ fn rules_change_as_they_ask_and_the_trail_cannot_be_changed_unseen() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    shop.refused("root", "audit", "changed");
+    shop.refused("root", "audit", "was modified");
 }

@@ -114,17 +114,21 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
     shop.say("root", "keys rotate --releases");
     keys(&shop);
     shop.say("ci", "verify v1/shop/version --key farm.pem --ref main");
-    shop.refused("ci", "verify v1/shop/version --ref release/*", "it is of refs/heads/main");
+    shop.refused(
+        "ci",
+        "verify v1/shop/version --ref release/*",
+        "built from a different ref: refs/heads/main",
+    );
     shop.say("root", "keys rotate --stolen-since 1h");
-    shop.refused("ci", "verify v1/shop/version", "its key was stolen");
+    shop.refused("ci", "verify v1/shop/version", "the signing key is marked as stolen");
     keys(&shop);
-    shop.refused("ci", "verify v1/shop/version --key farm.pem", "refused");
+    shop.refused("ci", "verify v1/shop/version --key farm.pem", "verification failed");
     shop.say("ci", "release get shop --dir anew");
     shop.say("ci", "verify anew/shop --key farm.pem");
 
     shop.say("root", "submit --wait source/.github/workflows/build.yml");
     shop.say("ci", "release get release-2 --dir own");
-    shop.refused("ci", "verify own/shop", "no trusted run made it");
+    shop.refused("ci", "verify own/shop", "not built by a trusted run");
     shop.write("source/.github/workflows/two.yml", &BUILD.replace("path: version", "path: two"));
     ["a", "b"].iter().for_each(|it| shop.write(&format!("source/two/{it}"), it));
     shop.commit("source", "two");
@@ -132,9 +136,9 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
     shop.say("ci", "release get shop --dir two");
     shop.say("ci", "verify two/shop");
     std::fs::remove_file(shop.path("two/shop/b")).unwrap();
-    shop.refused("ci", "verify two/shop", "not all of it");
+    shop.refused("ci", "verify two/shop", "only part of the release");
     let part = "submit --wait source/.github/workflows/build.yml --job build";
-    shop.refused("ci", part, "a part of a pipeline makes no release");
+    shop.refused("ci", part, "a partial run cannot create a release");
     shop.write("source/version", "not committed");
     shop.refused("ci", "submit --wait source/.github/workflows/build.yml", "commit");
 }
@@ -169,7 +173,8 @@ fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_no
 
     shop.say("ci", &format!("promote {old} live --wait"));
     cloud.remove(&old);
-    shop.refused("ci", &format!("promote {new} live --wait"), "no return could pull");
+    let why = format!("the rollback image `{}/shop@{old}` is no longer in", cloud.registry);
+    shop.refused("ci", &format!("promote {new} live --wait"), &why);
     assert_eq!(shop.row("live"), (old, "stopped".to_owned()));
 }
 

@@ -22,7 +22,7 @@ fn no_rollback_skips_what_is_live_for_a_deploy_that_is_under_way() {
     shop.ends(&promote(1), true);
     let bad = promote(2);
     shop.until("it deploys", || shop.read("calls").ends_with("v3"));
-    shop.refused("ci", "rollback live", &format!("{bad} deploys to `live` just now"));
+    shop.refused("ci", "rollback live", &format!("{bad} is currently deploying to `live`"));
     shop.say("ci", &format!("cancel {bad}"));
     shop.ends(&bad, false);
     shop.ends(&shop.order("ci", "rollback live"), true);

@@ -67,7 +67,7 @@ fn in_doubt_it_goes_back() {
             "[ $verb$WEIGHT != shift50 ] || exit 0",
             "v2",
             "shifting-10 shifting-50 returning-0",
-            "was set",
+            "differs from the requested traffic",
         ),
     ];
     let all = ["probes", "flaps", "shift-fails", "ignores", "cancelled", "empty"];
@@ -116,7 +116,7 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     assert!(words(&shop, "stuck").ends_with("failed returning-0 returning-0 returning-0"));
     assert_eq!((&*proxy.serves("stuck"), &*shop.row("stuck").1), ("bad 10, v1 90", "stuck"));
     let next = promote(&shop, &proxy, "v2", "stuck");
-    let why = "is stuck: `stead environment show stuck --project default`";
+    let why = "is stuck (see `stead environment show stuck --project default`";
     shop.until("it waits", || shop.say("ci", &format!("explain {next} --json")).contains(why));
     shop.refused("root", "status", "a rollout is stuck; see `stead environment show stuck ");
     // What it prints can be run as it is.
@@ -134,7 +134,7 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
 
     shop.environments(&["one-way"], "one-way.yml");
     shop.ends(&promote(&shop, &proxy, "v2", "one-way"), true);
-    shop.refused("ci", "rollback one-way", "came with `returns: false`");
+    shop.refused("ci", "rollback one-way", "was deployed with `returns: false`");
     shop.ends(&promote(&shop, &proxy, "bad", "one-way"), false);
     assert_eq!((&*proxy.serves("one-way"), &*shop.row("one-way").1), ("bad 10, v2 90", "stuck"));
 
@@ -207,7 +207,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     shop.refused(
         "ci",
         &format!("rollback live --to {}", proxy.digests["bad"]),
-        "nothing of the kind was live",
+        "no matching release was previously live",
     );
     let run = shop.order("ci", "rollback live");
     shop.until("its request", || {
