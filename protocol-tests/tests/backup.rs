@@ -70,7 +70,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
         let before = load.acknowledged().clone();
         let file = old.farm().dir().join("farm.backup");
         let began = Instant::now();
-        said(&old, &["backup", path(&file), "--include-keys"], "backup of cluster");
+        said(&old, &["backup", path(&file), "--include-keys"], "backed up cluster");
         println!("a backup took {:?}", began.elapsed());
         let so_far = load.acknowledged().len();
         wait_for("runs after the backup", || load.acknowledged().len() >= so_far + RUNS_AFTER);
@@ -114,7 +114,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let mut agent = old_agent(&old, &new, &[]);
     let log = || old.farm().log("a0");
     wait_for("the agent to say that it is a stranger", || log().contains("--join TOKEN"));
-    assert!(log().contains("is no coordinator of this agent's farm"), "{}", log());
+    assert!(log().contains("is not a coordinator of this agent's farm"), "{}", log());
     assert!(agent.is_running(), "it goes on asking: it may be a wrong address for a while");
     agent.kill_9();
     let token = new.token(&["--role", "agent"]);
@@ -122,9 +122,9 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let _another = new.start_agent("b0", 3, &[]);
 
     // It may be a drill.
-    said(&new, &["explain", &long], "waits for `stead cluster resume`");
+    said(&new, &["explain", &long], "until an admin runs `stead cluster resume`");
     assert!(new.stead(&["status"]).contains("`stead cluster resume --co"));
-    said(&new, &["cluster", "resume"], "jobs begin");
+    said(&new, &["cluster", "resume"], "jobs can start now");
 
     // What ran when the backup was taken begins again, and everything ends well.
     wait_for_lines(&old.farm().dir().join("started"), 2);
@@ -179,7 +179,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     let shown = farm.farm().stead(&["recover", "--data-dir", "c0", "--show"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     println!("{shown}");
-    assert!(shown.contains("term ") && shown.contains(" open run"), "{shown}");
+    assert!(shown.contains("term ") && shown.contains(" unfinished run"), "{shown}");
     // 3. Copy its data directory somewhere safe.
     let copied = std::process::Command::new("cp")
         .args(["-a", "c0", "c0.safe"])
@@ -198,7 +198,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     farm.start_coordinator(0);
     let refused = farm.output(&["runs"]);
     let refused = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.contains("another farm's certificate"), "{refused}");
+    assert!(refused.contains("the certificate of a different farm"), "{refused}");
     farm.make_tokens();
     farm.log_in();
     let there = run_states(&farm);

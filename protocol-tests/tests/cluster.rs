@@ -68,7 +68,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
     // Whoever is connected to it must not wait for ever.
     wait_for("it to end", || hung.is_over() && !farm.is_running(leader));
     let said = farm.farm().log(&format!("c{leader}"));
-    assert!(said.contains("its disk hangs"), "{said}");
+    assert!(said.contains("the disk is not responding"), "{said}");
     farm.start_coordinator(leader);
     farm.wait_until_whole();
     jobs.finish(&farm);
@@ -135,7 +135,7 @@ fn a_founder_that_is_killed_does_not_wait_to_lead_alone_when_its_log_tells_of_ot
         farm.start_coordinator(0);
     }
     let log = farm.farm().log("c0");
-    assert!(!log[before..].contains("serving before the whole log"), "{log}");
+    assert!(!log[before..].contains("the Raft log may not be fully applied"), "{log}");
 }
 
 /// A farm whose agents run so many jobs, and have room for one more each.

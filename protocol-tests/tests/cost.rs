@@ -40,7 +40,7 @@ fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_no
     let mut coordinator = start();
     wait_for("the same rows", || cost(&[])["jobs"] == jobs);
     let (code, said) = submit("capped");
-    assert!(code == Some(2) && said.contains("its cap is 199.5"), "{said}");
+    assert!(code == Some(2) && said.contains("reached its monthly cap of 199.5"), "{said}");
     assert_eq!(submit("free").0, Some(0));
 
     assert_eq!(cost(&[])["caps"][0]["spent"], jobs[0]["cost"]);
@@ -52,7 +52,9 @@ fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_no
     let spent = jobs[0]["cost"].as_f64().unwrap();
     let near = SETTINGS.replace("199.5", &(spent + 1.0).to_string());
     let unpriced = SETTINGS.replace("default", "other");
-    for (settings, want) in [(near, "its runs are refused"), (unpriced, "which has no price")] {
+    for (settings, want) in
+        [(near, "new runs are rejected once"), (unpriced, "the pool has no price")]
+    {
         coordinator.kill_9();
         std::fs::write(farm.dir().join("farm.json"), settings).unwrap();
         coordinator = start();

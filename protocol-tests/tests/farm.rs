@@ -59,7 +59,7 @@ fn a_job_without_a_coordinator_freezes_and_thaws() {
     assert_eq!(wait_for_lines(&farm.dir().join("started"), 1).len(), 1, "it started once");
     assert_log_has_no_gap(&farm);
     let log = farm.stead(&["logs", "run-1", "--coordinator", &farm.endpoint()]).stdout;
-    assert!(String::from_utf8_lossy(&log).contains("the job stood still for"));
+    assert!(String::from_utf8_lossy(&log).contains("the job was paused for"));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_log_that_ends_without_a_coordinator_has_no_gap() {
     std::fs::write(farm.dir().join("go"), "").expect("let the job end");
     wait_for("the job to end", || process_state(pid).is_none());
     wait_for("the agent to notice", || {
-        farm.log("a1").contains("the coordinator does not take this yet")
+        farm.log("a1").contains("request to the coordinator failed; retrying")
     });
     let _coordinator = farm.coordinator();
 

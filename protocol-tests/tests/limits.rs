@@ -65,13 +65,13 @@ fn a_job_that_eats_all_its_memory_is_told_so() {
     assert_eq!(code, Some(1), "{summary}\n{}", farm.log("submit"));
     for job in ["eats", "cached"] {
         let told = state(&farm, job);
-        assert!(told.starts_with("failure (oom), attempt 1 at a1"), "{job}: {told}");
-        assert!(told.contains("the job may use 64 MiB"), "{job}: {told}");
+        assert!(told.starts_with("failure (oom), attempt 1 on a1"), "{job}: {told}");
+        assert!(told.contains("the job exceeded its limit of 64 MiB"), "{job}: {told}");
     }
-    assert!(state(&farm, "next").starts_with("success, attempt 1 at a1"), "{}", farm.log("a1"));
+    assert!(state(&farm, "next").starts_with("success, attempt 1 on a1"), "{}", farm.log("a1"));
     let log = farm.stead(&["logs", "1", "next", "--coordinator", &farm.endpoint()]);
     let log = String::from_utf8_lossy(&log.stdout).into_owned();
-    assert!(log.contains("a process was killed, and the step went on"), "{log}");
+    assert!(log.contains("a process was killed, but the step continued"), "{log}");
     assert!(agent.is_running());
 }
 
@@ -88,7 +88,7 @@ fn a_job_that_starts_processes_without_end_harms_nobody_else() {
     let bomb = state(&farm, "bomb");
     println!("the bomb: {bomb}");
     assert!(bomb.starts_with("failure") || bomb.starts_with("cancelled"), "{bomb}");
-    assert!(state(&farm, "next").starts_with("success, attempt 1 at a1"), "{}", farm.log("a1"));
+    assert!(state(&farm, "next").starts_with("success, attempt 1 on a1"), "{}", farm.log("a1"));
     assert!(agent.is_running());
     // It never had to begin anew.
     let agents = farm.stead(&["agents", "--json", "--coordinator", &farm.endpoint()]);

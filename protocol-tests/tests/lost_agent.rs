@@ -58,7 +58,7 @@ fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     first.kill_9();
     wait_for("the job's agent to be missed", || {
         let told = farm.stead(&["explain", "1", "--coordinator", &endpoint]);
-        String::from_utf8_lossy(&told.stdout).contains("is at first, which is not connected")
+        String::from_utf8_lossy(&told.stdout).contains("is on first, which is disconnected")
     });
     publish("new");
     std::fs::remove_dir_all(&repository).unwrap();
@@ -90,21 +90,24 @@ fn a_broken_agent_of_a_full_farm_fails_no_job_and_is_named() {
     let legs = &format!("strategy: {{matrix: {{n: [1, 2, 3, 4]}}}}, steps: [{loses}]");
     let run = farm.submit(&farm.farm().project("short", &of(legs), &[]));
     wait_for("all legs to wait for the other agent", || {
-        farm.stead(&["explain", &run]).matches("has lost attempts at broken").count() == 4
+        farm.stead(&["explain", &run]).matches("earlier attempts were lost on broken").count() == 4
     });
-    assert!(farm.stead(&["status"]).contains("all is well"), "the jobs may be to blame");
+    assert!(farm.stead(&["status"]).contains("no problems found"), "the jobs may be to blame");
     farm.farm().shared_file("go");
     assert_eq!(farm.watch(&run).finish().0, Some(0));
 
     let status = farm.output(&["status"]);
     let said =
         String::from_utf8_lossy(&status.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(status.status.code() == Some(3) && said.contains("`broken` loses its jobs"), "{said}");
+    assert!(
+        status.status.code() == Some(3) && said.contains("`broken` keeps losing jobs"),
+        "{said}"
+    );
     let offered = said.split('`').find_map(|it| it.strip_prefix("stead logs")).unwrap();
     let words: Vec<&str> = ["logs"].into_iter().chain(offered.split_whitespace().take(4)).collect();
     assert!(farm.stead(&words).contains("##[error]"), "{words:?}");
     farm.stead(&["agent", "cordon", "broken"]);
-    assert!(farm.stead(&["status"]).contains("all is well"));
+    assert!(farm.stead(&["status"]).contains("no problems found"));
 }
 
 #[test]
@@ -114,7 +117,9 @@ fn an_agent_that_cannot_write_takes_no_jobs_until_it_can() {
     let (tmp, away) = (farm.farm().dir().join("a0/cas/tmp"), farm.farm().dir().join("a0/cas/away"));
     std::fs::rename(&tmp, &away).unwrap();
     std::fs::write(&tmp, "no folder").unwrap();
-    wait_for("it to say so", || farm.stead(&["agents"]).contains("takes no jobs: it cannot write"));
+    wait_for("it to say so", || {
+        farm.stead(&["agents"]).contains("not accepting jobs: cannot write")
+    });
     let pipeline =
         "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [uses: actions/checkout@v4]}}\n";
     let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
@@ -159,7 +164,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
 
     wait_for("another to lead", || farm.leader() != 0);
     let status = || String::from_utf8_lossy(&farm.output(&["status"]).stdout).into_owned();
-    wait_for("status to say so", || status().contains("should not lead"));
+    wait_for("status to say so", || status().contains("should not become the leader"));
     assert!(!farm.output(&["cluster", "transfer", "1"]).status.success());
     // The context names it first.
     let pipeline =
@@ -168,7 +173,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     assert_eq!(farm.watch(&run).finish().0, Some(0));
     assert!(farm.output(&["summary", &run]).status.success());
     std::fs::rename(dir.join("away"), own.join("clusters")).unwrap();
-    wait_for("all to be well", || status().contains("all is well"));
+    wait_for("all to be well", || status().contains("no problems found"));
 }
 
 #[test]
@@ -191,9 +196,9 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     farm.output(&["cluster", "transfer", "1"]);
 
     let status = |farm: &Cluster| String::from_utf8(farm.output(&["status"]).stdout).unwrap();
-    let named = "should not lead, for its object store is another than that of coordinator 2 and 3";
+    let named = "should not become the leader: the coordinator's object store differs from that of coordinator 2 and 3";
     wait_for("status to name it", || status(&farm).contains(named));
-    assert_eq!(status(&farm).matches("object store is").count(), 1);
+    assert_eq!(status(&farm).matches("object store differs").count(), 1);
     assert_ne!(farm.leader(), 0);
 
     // One of the others is away, and the last one starts anew: it is still known who is apart.
@@ -212,7 +217,7 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     // It is mended while it runs, as by another mount.
     std::fs::rename(&copy, origin.with_file_name("gone")).unwrap();
     std::os::unix::fs::symlink(&origin, &copy).unwrap();
-    wait_for("all to be well", || status(&farm).contains("all is well"));
+    wait_for("all to be well", || status(&farm).contains("no problems found"));
 }
 
 #[test]
@@ -240,13 +245,14 @@ fn an_agent_whose_folder_of_actions_is_not_there_is_the_farms_fault_and_is_named
         let ended = farm.output(&["submit", "--wait", project.to_str().unwrap()]);
         let said = String::from_utf8_lossy(&ended.stdout);
         assert_eq!(ended.status.code(), Some(code), "{said}");
-        assert!(said.contains(says) && said.contains("its agent was `astray`"), "{said}");
+        assert!(said.contains(says) && said.contains("  agent: astray"), "{said}");
     };
-    check(3, "of the agent's --actions is not there");
-    assert!(farm.farm().log("astray").contains("of --actions is not there"));
+    check(3, "from the agent's `--actions` does not exist");
+    let warning = format!("--actions directory `{}` does not exist", folder.display());
+    assert!(farm.farm().log("astray").contains(&warning));
     // Now the workflow may have a slip in it.
     std::fs::create_dir(&folder).unwrap();
-    check(1, "`me/act@v1` cannot be had");
+    check(1, "cannot fetch `me/act@v1`");
 }
 
 #[test]
@@ -264,6 +270,6 @@ fn who_follows_a_log_is_told_where_the_job_begins_again() {
     std::fs::write(go, "").unwrap();
     assert_eq!(logs.finish().0, Some(0));
     let said = farm.farm().log("logs");
-    let (_, behind) = said.split_once("a: the job begins again, as attempt 2\n").expect(&said);
+    let (_, behind) = said.split_once("a: the job restarted as attempt 2\n").expect(&said);
     assert!(behind.contains("--- step 1"), "{said}");
 }

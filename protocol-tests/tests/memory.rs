@@ -43,7 +43,10 @@ fn what_is_sent_and_fetched_at_once_beyond_the_budget_all_arrives() {
     });
     println!("the coordinator grew by {} MiB", (farm.most_memory(0) - before) >> 20);
     let logs = farm.logs();
-    assert!(logs.contains("transfers wait for memory") && logs.contains("admin/ci"), "{logs}");
+    assert!(
+        logs.contains("transfers are waiting for memory") && logs.contains("admin/ci"),
+        "{logs}"
+    );
 }
 
 #[test]

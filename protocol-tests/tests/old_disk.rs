@@ -58,10 +58,10 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
         let out = farm.output(&["cluster", "status"]);
         assert!(!out.status.success());
         said = String::from_utf8_lossy(&out.stderr).into_owned();
-        said.contains("2 of 3 replicas have stopped for good")
+        said.contains("2 of 3 coordinators have stopped permanently")
     });
-    assert!(said.contains("`lost-quorum`"), "{said}");
-    let (_, others) = said.rsplit_once("The other voters: ").expect(&said);
+    assert!(said.contains("ops/runbooks/lost-quorum.md"), "{said}");
+    let (_, others) = said.rsplit_once("Other voters: ").expect(&said);
     assert_eq!(others.matches(" at https://").count(), 2, "{said}");
 
     farm.terminate(0);
@@ -89,11 +89,11 @@ fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_besi
         acknowledged.push(farm.submit(&project));
         wait_until_all_hear(&farm, &[original]);
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
-        let there = format!("runs already, at `{}`", farm.endpoint(original));
+        let there = format!("is already running at `{}`", farm.endpoint(original));
         assert!(said.contains(&there), "{said}");
         // As a service it is started again and again, also while the original is.
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
-        assert!(said.contains("does not start again") && said.contains("second.txt"), "{said}");
+        assert!(said.contains("refusing to start") && said.contains("second.txt"), "{said}");
         farm.wait_until_whole();
         assert!(farm.member(original).is_object(), "{}", farm.status());
     }
@@ -108,7 +108,10 @@ fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_besi
     acknowledged.push(farm.submit(&project));
     wait_until_all_hear(&farm, &[successor]);
     let said = farm.coordinator_fails(follower, Path::new(STEAD));
-    assert!(said.contains(&format!("runs already, at `{}`", farm.endpoint(successor))), "{said}");
+    assert!(
+        said.contains(&format!("is already running at `{}`", farm.endpoint(successor))),
+        "{said}"
+    );
     farm.wait_until_whole();
     assert!(farm.member(successor).is_object(), "{}", farm.status());
     assert!(knows(&farm, &acknowledged));
@@ -145,13 +148,13 @@ fn an_original_that_stood_still_while_its_copy_stopped_for_good_hears_of_that_an
     wait_for("it to be missed", || farm.member(original)["silent_ms"].as_i64() > Some(3_000));
     let said = farm.coordinator_fails(copy, Path::new(STEAD));
     let last = said.lines().last().unwrap_or_default();
-    assert!(last.contains("its disk lost what it had acknowledged"), "{said}");
+    assert!(last.contains("disk has lost acknowledged writes"), "{said}");
     assert!(farm.member(copy).is_null(), "its address is noted: {}", farm.status());
 
     farm.signal(original, Signal::SIGCONT);
     wait_for("the original to end", || !farm.is_running(original));
     let said = farm.farm().log(&format!("c{original}"));
-    assert!(said.contains("or a copy of its directory, has stopped for good"), "{said}");
+    assert!(said.contains("or a copy of its data directory, has stopped permanently"), "{said}");
     assert!(knows(&farm, &[run]));
 }
 
@@ -240,10 +243,12 @@ fn play(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
     wait_for("two of them to go on, or to say why not", || {
         let out = farm.output(&["cluster", "status"]);
         said = String::from_utf8_lossy(&out.stderr).into_owned();
-        out.status.success() || said.contains("put back") || said.contains("stopped for good")
+        out.status.success()
+            || said.contains("restored from a copy")
+            || said.contains("stopped permanently")
     });
     println!("two of them: {said}");
-    if !said.contains("put back") && !said.contains("stopped for good") {
+    if !said.contains("restored from a copy") && !said.contains("stopped permanently") {
         wait_for("all runs to be known to two", || knows(&farm, &acknowledged));
     }
     farm.start_coordinator(starts[2]);
@@ -253,7 +258,7 @@ fn play(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
     wait_for("the one with the old disk to stop", || !farm.is_running(OLD));
     wait_for("the others to say so", || farm.member(OLD)["role"] == "stopped for good");
     let said = farm.coordinator_fails(OLD, Path::new(STEAD));
-    assert!(said.contains("has stopped for good"), "{said}");
+    assert!(said.contains("has stopped permanently"), "{said}");
     assert!(knows(&farm, &acknowledged));
 }
 

@@ -197,7 +197,7 @@ impl Story {
 
     /// How many times a coordinator has stopped leading so far.
     fn step_downs(&self, name: &str) -> usize {
-        self.farm.farm().log(name).matches("this replica leads no longer").count()
+        self.farm.farm().log(name).matches("this coordinator is no longer the leader").count()
     }
 
     fn wait_for_step_down(&self, name: &str, before: usize) {

@@ -69,8 +69,8 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
                 &format!("{submit} --trust foreign"),
                 "upgrade all coordinators first",
             );
-            says(&farm, new, &format!("{submit} --job first"), "would run all of it");
-            says(&farm, new, "project list", "upgrade all coordinators first");
+            says(&farm, new, &format!("{submit} --job first"), "would run the whole workflow");
+            says(&farm, new, "project list", "upgrade all coordinators, then run");
             says(&farm, new, "explain run-1 first", "first");
         }
     }
@@ -83,7 +83,12 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     says(&farm, new, "project list", "Acme/Web  run");
     let admin = farm.farm().dir().join("c0/admin.sock");
     let set = "secret set TOKEN --project Acme/Web --from-file web/source.txt";
-    says(&farm, new, &format!("{set} --coordinator unix:{}", admin.display()), "is set");
+    says(
+        &farm,
+        new,
+        &format!("{set} --coordinator unix:{}", admin.display()),
+        "set secret `TOKEN`",
+    );
     says(&farm, new, &format!("{submit} --trust foreign"), "run-3");
 
     // The agent is still the old one, and the runs end with the blobs that they had. Anybody may have
@@ -108,11 +113,11 @@ fn a_part_is_not_sent_to_a_farm_that_would_run_all_of_its_pipeline() {
     farm.farm().project("web", PIPELINE, &[]);
     let admin = farm.farm().dir().join("c0/admin.sock");
     let submit = format!("submit web --job first --coordinator unix:{}", admin.display());
-    says(&farm, new, &submit, "would run all of it");
+    says(&farm, new, &submit, "would run the whole workflow");
     farm.terminate(0);
     farm.start_coordinator_as(0, new);
     wait_for("it to say what it knows", || !farm.status()["upgrade"].is_null());
-    says(&farm, new, &submit, "would run all of it");
+    says(&farm, new, &submit, "would run the whole workflow");
     farm.stead(&["cluster", "commit-upgrade"]);
     says(&farm, new, &submit, "run-1");
 }

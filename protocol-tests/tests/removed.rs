@@ -31,9 +31,9 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
     // Its certificate is good for a day, and its token has uses left.
     removed.kill_9();
     let said = String::from_utf8(farm.output(&["allow", "agent/a0"]).stderr).unwrap();
-    assert!(said.contains("under another name only"), "{said}");
+    assert!(said.contains("can rejoin only under a different name"), "{said}");
     let refusals = [
-        ("with its certificate", "access was revoked"),
+        ("with its certificate", "access for this identity was revoked"),
         ("with the token", "removed or denied: choose another `--name`"),
     ];
     for (data, why) in refusals {

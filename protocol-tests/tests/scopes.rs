@@ -32,7 +32,8 @@ fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_q
     let team = Team::start();
     let agent = team.agent("a");
     let as_main = |more: &[&str]| team.submit(&[&MAIN, more].concat());
-    if as_main(&["--trust", "foreign"]) == 0 && team.stead(&["logs", "1"]).contains("not isolated")
+    if as_main(&["--trust", "foreign"]) == 0
+        && team.stead(&["logs", "1"]).contains("cannot isolate steps")
     {
         return skipped("namespaces", "steps are not isolated here, and no result is kept");
     }
@@ -51,8 +52,7 @@ fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_q
     let _agent = team.agent("b");
     assert_eq!(as_main(&[]), 2);
     let told = team.stead(&["cache", "quarantine", "--agent", "a", "--since", "1h"]);
-    let made_from_it =
-        "run-8 of default\n  job build: step `hermetic` took its result\n  artifact program\n";
+    let made_from_it = "run-8 in project default\n  job build: step `hermetic` used a result cached by this agent\n  artifact program\n";
     assert!(told.contains(made_from_it) && told.contains("job build: ran on `a`"), "{told}");
     assert_eq!(as_main(&[]), 0, "though the other agent has all of its blobs");
     assert_eq!(as_main(&[]), 2);
@@ -60,7 +60,7 @@ fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_q
     assert_eq!(again, told, "the later runs owe it nothing");
     assert!(team.stead(&["cache", "quarantine"]).contains("\na  "));
     team.stead(&["cache", "quarantine", "--agent", "a", "--lift"]);
-    assert_eq!(team.stead(&["cache", "quarantine"]), "no agent is in quarantine\n");
+    assert_eq!(team.stead(&["cache", "quarantine"]), "no quarantined agents\n");
 }
 
 struct Team {

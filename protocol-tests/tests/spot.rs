@@ -17,7 +17,7 @@ const SLOTS: usize = 8;
 const JOBS: usize = 2 * SLOTS;
 
 /// What the agent says of a notice.
-const NOTICED: &str = "the machine is about to go";
+const NOTICED: &str = "the machine is about to shut down";
 
 /// The user gives each job one retry, and each fails once by its own fault: after a
 /// preemption that would be too often, if that had used the user's.
@@ -57,7 +57,9 @@ fn an_agent_that_starts_while_a_notice_stands_takes_nothing_until_that_is_gone()
     let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
     farm.farm().shared_file("notice");
     let _agent = farm.start_agent("s0", 1, &["--preemption-file", "notice"]);
-    wait_for("it to say so", || farm.farm().log("s0").contains("while the notice stands"));
+    wait_for("it to say so", || {
+        farm.farm().log("s0").contains("while the preemption notice is active")
+    });
     assert_eq!(farm.stead(&["agents"]).trim(), "no agents yet");
     std::fs::remove_file(farm.farm().dir().join("notice")).expect("remove the notice");
     assert_eq!(farm.watch(&run).finish().0, Some(0));

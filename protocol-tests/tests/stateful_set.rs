@@ -107,7 +107,7 @@ fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
 
     set.roll(NEXT);
     set.wait("all to say what they know", |set| !set.status()["upgrade"].is_null());
-    assert!(set.stead(&["cluster", "status"]).contains("can be taken back until"));
+    assert!(set.stead(&["cluster", "status"]).contains("can be rolled back until"));
     let until = set.status()["upgrade"].clone();
     set.stead(&["cluster", "transfer"]);
     assert_eq!(set.status()["upgrade"], until, "whoever leads");
@@ -128,7 +128,7 @@ fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
     set.image = STEAD.into();
     set.create([2]);
     set.wait("the old version to end", |set| set.restarts > 0);
-    assert!(set.log(2).contains("the group is at feature level"), "{}", set.log(2));
+    assert!(set.log(2).contains("the cluster is at feature level"), "{}", set.log(2));
 
     fs::write(dir.join("go"), "").unwrap();
     wait_for_success(&mut set, &long);
@@ -149,8 +149,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
 
     // The store is not mounted: the farm works, and says so.
     let status = |set: &StatefulSet| String::from_utf8(set.exec(&["status"]).stdout).unwrap();
-    set.wait("the backup to be overdue", |set| status(set).contains("there was no backup for"));
-    assert!(status(&set).contains("`backups` is not there"), "{}", status(&set));
+    set.wait("the backup to be overdue", |set| status(set).contains("no backup has succeeded for"));
+    assert!(status(&set).contains("`backups` not found"), "{}", status(&set));
     let ages = set.metrics().into_iter().map(|text| figure(&text, "steading_backup_age_seconds"));
     assert_eq!(ages.filter(|age| *age > 2.0).count(), 1, "the leader alone shows it");
     let run = submit(&set, r#"test "${{ secrets.WORD }}" = hunter2"#);
@@ -183,7 +183,9 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         let out = set.farm().stead(&words.split(' ').collect::<Vec<_>>());
         (out.status.success(), String::from_utf8(out.stderr).unwrap())
     };
-    for (key, why) in [("other.key", "sealed for another key"), ("recovery.pub", "is no RSA key")] {
+    for (key, why) in
+        [("other.key", "encrypted for a different key"), ("recovery.pub", "expected an RSA key")]
+    {
         let (is_restored, said) = restore(key);
         assert!(!is_restored && said.contains(why), "{said}");
     }
@@ -198,7 +200,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         .output();
     assert_eq!(opened.unwrap().stdout, fs::read(dir.join(volume(0)).join("seal.key")).unwrap());
 
-    set.wait("the old one to end", |set| set.log(2).contains("has taken over from this one"));
+    set.wait("the old one to end", |set| set.log(2).contains("has replaced this cluster"));
     set.lose(2);
     set.lose_volume(2);
     set.create(0..3);

@@ -31,7 +31,7 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let (mut farm, jobs, load) = begin();
     // What a kind of the next level is answered before all know it.
     let too_early =
-        format!("feature level {NEXT_LEVEL} cannot be used or set, the group is at {LEVEL}");
+        format!("feature level {NEXT_LEVEL} is not available; the cluster is at level {LEVEL}");
     wait_for("the group to know what its members know", || farm.status()["feature_level"] == LEVEL);
 
     upgrade(&mut farm, 0);
@@ -45,7 +45,7 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     assert_eq!(farm.probe(0), too_early);
     let refused = farm.output(&["cluster", "commit-upgrade"]);
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("knows no later feature level"), "{said}");
+    assert!(!refused.status.success() && said.contains("supports only feature level"), "{said}");
     // Back, for the new one displeased.
     farm.terminate(0);
     farm.start_coordinator(0);
@@ -70,13 +70,13 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let member = (0..COORDINATORS).find(|number| *number != farm.leader()).expect("three");
     farm.terminate(member);
     let said = farm.coordinator_fails(member, Path::new(STEAD));
-    assert!(said.contains(&format!("the group is at feature level {NEXT_LEVEL}")), "{said}");
+    assert!(said.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{said}");
     farm.start_coordinator_as(member, Path::new(NEXT));
     farm.wait_until_whole();
     let late = farm.add_place();
     let said = farm.coordinator_fails(late, Path::new(STEAD));
-    assert!(said.contains(&format!("the group is at feature level {NEXT_LEVEL}")), "{said}");
-    assert!(said.contains("start a later version"), "{said}");
+    assert!(said.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{said}");
+    assert!(said.contains("upgrade the coordinator"), "{said}");
 
     let done = load.finish(&farm);
     assert!(done.refused.is_empty(), "{:?}", done.refused);
@@ -253,11 +253,11 @@ fn status_tells_of_an_agents_full_disk_for_as_long_as_it_is_full_though_no_job_c
     mount_small(&folder, DISK_BYTES);
     let (disk, _agent) = (SmallDisk::at(&folder), farm.start_agent("a", 1, &[]));
     let says = |text: &str| farm.stead(&["status"]).contains(text);
-    wait_for("all to be well", || says("all is well"));
+    wait_for("all to be well", || says("no problems found"));
     disk.fill(DISK_BYTES / 50);
-    wait_for("the disk to be named", || says("takes no jobs: its disk is nearly full"));
+    wait_for("the disk to be named", || says("not accepting jobs: the disk is nearly full"));
     disk.clear();
-    wait_for("all to be well again", || says("all is well"));
+    wait_for("all to be well again", || says("no problems found"));
 }
 
 /// A farm with jobs that run, room for one more on each agent, and a client that submits

@@ -174,8 +174,8 @@ pub(crate) struct Notary {
 impl Notary {
     pub(crate) fn refused(rejection: &Rejection, tally: &mut Tally) {
         let said = rejection.to_string();
-        tally.saw_many(Seen::OwnVotes, said.contains("others have to approve it").into());
-        tally.saw_many(Seen::VotesWithoutRight, said.contains("may no longer read").into());
+        tally.saw_many(Seen::OwnVotes, said.contains("another approver must approve it").into());
+        tally.saw_many(Seen::VotesWithoutRight, said.contains("no longer has read access").into());
     }
 
     pub(crate) fn accepted(

@@ -105,7 +105,7 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     assert_eq!((out.status.code(), program.exists()), (Some(3), false));
     let told = cluster.stead(&["cache", "verify"]);
     assert!(told.contains(&digest_of(DigestFunction::Blake3, b"ecruos eht").to_string()), "{told}");
-    assert!(cluster.stead(&["cache", "gc"]).contains("the store lacks 1 blob"));
+    assert!(cluster.stead(&["cache", "gc"]).contains("the object store is missing 1 blob"));
     for number in 0..3 {
         let copies = files(&cluster.folder(number).join("cas"));
         for copy in copies.iter().filter(|it| it.file_name() == program.file_name()) {
@@ -133,18 +133,18 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     let away = origin.with_extension("away");
     fs::rename(&origin, &away).expect("somebody moves it");
     let _asking = cluster.spawn("stats", &["cache", "stats"], false);
-    wait_for("its answer", || cluster.farm().log("stats").contains("is not there any more"));
+    wait_for("its answer", || cluster.farm().log("stats").contains("has disappeared"));
     assert!(!origin.join("collector").exists());
     fs::rename(&away, &origin).expect("and puts it back");
 
     fs::write(origin.join("clusters/other"), "").expect("another farm comes");
     let refused =
         String::from_utf8_lossy(&cluster.output(&["cache", "gc", "--delete"]).stderr).into_owned();
-    assert!(refused.contains("also that of farm `other`"), "{refused}");
+    assert!(refused.contains("shared with farm `other`"), "{refused}");
     let is_told = || {
         let status = cluster.output(&["status", "--json"]).stdout;
         String::from_utf8_lossy(&status)
-            .contains("last collection failed (at that time: the object store is also")
+            .contains("last garbage collection failed: the object store is shared")
     };
     // Only the leader that has tried knows.
     let fails = || !cluster.output(&["cache", "gc", "--delete"]).status.success();

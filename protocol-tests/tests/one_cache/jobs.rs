@@ -129,11 +129,11 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
         submit(&cluster, &project, &["--ref", git_ref, "--event-payload", &payload]);
         agent.terminate();
         let (run, want) =
-            ((run + 1).to_string(), want.map(|it| format!("executed again, because {it} changed")));
+            ((run + 1).to_string(), want.map(|it| format!("cache miss: {it} changed")));
         for words in [&["explain", &run][..], &["explain", &run, "--json"], &["logs", &run]] {
             let told = cluster.stead(words);
             assert!(
-                want.as_ref().map_or(!told.contains("again, because"), |it| told.contains(it)),
+                want.as_ref().map_or(!told.contains("cache miss:"), |it| told.contains(it)),
                 "{words:?}: {told}"
             );
         }
@@ -155,7 +155,7 @@ fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
         submit(&cluster, &project, &["--var", &format!("QUICK={quick}")]);
         agent.terminate();
         let told = cluster.stead(&["explain", &(run + 1).to_string()]);
-        let why = Vec::from_iter(told.split("again, because ").skip(1));
+        let why = Vec::from_iter(told.split("cache miss: ").skip(1));
         assert_eq!(why.len(), run.min(1), "{told}");
         assert!(why.iter().all(|it| it.starts_with(&format!("the input `{file}`"))), "{told}");
     }
@@ -266,8 +266,11 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
             out.status.success() && log.contains(&format!("finds {want}, by ***")),
             "{git_ref}: {log}"
         );
-        let kept =
-            if more.contains(&"--secret") { "0 kept: this job only reads" } else { "1 kept" };
+        let kept = if more.contains(&"--secret") {
+            "0 stored; the cache is read-only for this job"
+        } else {
+            "1 stored"
+        };
         assert!(log.contains(kept), "{log}");
     }
 }

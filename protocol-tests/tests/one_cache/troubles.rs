@@ -49,8 +49,8 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
     let told = forget.env("STEADING_PROJECT", "shop").output().expect("it runs").stdout;
     assert_eq!(String::from_utf8_lossy(&told), "0 entries removed from `shop`\n");
     for (words, want) in [
-        ("--steps", "1 entry would go"),
-        ("--key npm/", "1 entry would go"),
+        ("--steps", "1 entry would be removed"),
+        ("--key npm/", "1 entry would be removed"),
         ("--tool nx --delete", "0 entries removed"),
         ("--key npm/2 --delete", "0 entries removed"),
         ("--key npm/ --delete", "1 entry removed"),
@@ -61,13 +61,16 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
         assert!(told.starts_with(want), "{words}: {told}");
     }
     build(0, "has one and 4.");
-    assert!(cluster.stead(&["explain", "4"]).contains("executed again, though nothing changed"));
+    assert!(cluster.stead(&["explain", "4"]).contains("cache miss: nothing changed"));
 
     // Nobody waits for an operator for the sake of a cache.
     sh("rm -r origin/ac; touch origin/ac; printf new >web/input");
-    build(0, "`program`: the result is not kept: the action cache says: the origin cannot write");
-    assert!(!cluster.farm().log("a").contains("does not take this yet"));
-    assert!(cluster.stead(&["status"]).contains("its object store refuses writes"));
+    build(
+        0,
+        "`program`: not cached: cannot store the result: action cache request failed: cannot write",
+    );
+    assert!(!cluster.farm().log("a").contains("request to the coordinator failed; retrying"));
+    assert!(cluster.stead(&["status"]).contains("the object store is rejecting writes"));
     sh("rm origin/ac");
     build(0, "has new and 4.");
     assert!(!cluster.stead(&["status"]).contains("object store"));
@@ -90,7 +93,7 @@ fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
     let new = "{run: touch b, x-steading: {cache: {inputs: [], outputs: [b]}}}\n      - {run: cat";
     build(&PIPELINE.replace("{run: cat", new), "two");
     let told = cluster.stead(&["explain", "8"]);
-    let why = Vec::from_iter(told.split("again, because ").skip(1));
+    let why = Vec::from_iter(told.split("cache miss: ").skip(1));
     assert!(why.len() == 1 && why[0].starts_with("the input `input` changed"), "{told}");
 }
 
@@ -117,9 +120,11 @@ jobs:
     }
     assert!(cluster.stead(&["logs", "2"]).contains("it is there"));
     let told = cluster.stead(&["explain", "2"]);
-    assert!(told.contains("Look: not cached: `look.sh` names `/var/log`"), "{told}");
+    assert!(told.contains("Look: not cached: `look.sh` refers to `/var/log`"), "{told}");
     assert!(
-        told.contains("`GITHUB_SHA` changed, which a step gets if any of its inputs"),
+        told.contains(
+            "`GITHUB_SHA` changed; a `GITHUB_*` variable is part of the cache key if an input file"
+        ),
         "{told}"
     );
 }

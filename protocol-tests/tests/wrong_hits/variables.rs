@@ -82,6 +82,10 @@ fn people_are_told_what_a_step_does_not_get() {
     for hit in [0, 1] {
         let ran = machine.run("cached", &pipeline);
         assert_eq!(ran.hit, hit, "{}", ran.log);
-        assert!(ran.log.contains("does not get `NUMBER`"), "{}", ran.log);
+        assert!(
+            ran.log.contains("variables not passed to this cached step: `NUMBER`"),
+            "{}",
+            ran.log
+        );
     }
 }
