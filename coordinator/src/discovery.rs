@@ -1,12 +1,22 @@
-//! Coordinators that all start with the same arguments find each other in their object store.
+//! Lets coordinators that start with identical arguments find each other in the object store.
 //!
-//! 1. A directory gets its name first, which it keeps.
-//! 2. Where no farm is, whoever creates the object `founder` with that name founds it; if it crashes, it goes on.
-//! 3. All others wait for the object `way-in`, and join by that: where the coordinators are, and a token. While
-//!    they are not in they read it again: all that it named may be gone.
-//! 4. The leader writes it again when it is not there or not true, or half of the token's time or uses are gone.
-//! 5. An old leader's is still good: tokens are the farm's, and who is gone is passed over.
-//! 6. So whoever may read the object store can become a coordinator, as who joins by a sign there can.
+//! Coordinators share the object store anyway. Unlike Kubernetes Secrets, it also works on plain
+//! machines and requires no Kubernetes permissions.
+//!
+//! # Protocol
+//!
+//! 1. A data directory first gets its permanent name.
+//! 2. If no farm exists, the coordinator that creates the object `founder` with its name creates
+//!    the farm. After a crash, that coordinator resumes.
+//! 3. The other coordinators wait for the object `way-in`, which holds the coordinators' addresses
+//!    and a join token. They read it again until they have joined, because its contents may be
+//!    stale.
+//! 4. The leader rewrites `way-in` if it is missing or outdated, or if half of the token's lifetime
+//!    or uses are spent.
+//! 5. A `way-in` written by an old leader still works. Tokens are valid across the farm, and
+//!    unreachable addresses are skipped.
+//!
+//! Anyone who can read the object store can therefore join as a coordinator.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,9 @@
-//! Logs by lines: where each begins, and which one tells why a step failed. A log is read through once, and
-//! then any part of it costs two or three reads, however long it is.
+//! Reads logs by line number, and finds the line that explains why a step failed.
+//!
+//! A log is scanned once. After that, any part of it takes two or three reads, whatever its length.
+//!
+//! The leader scans a log on first request, and before it reports a failure. The index is not
+//! stored, so it does not depend on the version of the agent that wrote the log.
 
 use std::collections::BTreeMap;
 use std::fs::File;

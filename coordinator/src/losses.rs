@@ -1,5 +1,11 @@
-//! Agents that lose the jobs which they take: new jobs go elsewhere where they can, and operators are told.
-//! They are not shut out, for the cause may be the jobs'.
+//! Tracks agents that keep losing jobs.
+//!
+//! Placement prefers other agents for new jobs. Operators are notified once a lost job has finished
+//! on another agent, which shows that the job was not the cause.
+//!
+//! These agents are not ejected as a load balancer would eject a server. The jobs may be the cause,
+//! so an untrusted job could otherwise disable the whole farm. An agent stops taking jobs only
+//! because of its own health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

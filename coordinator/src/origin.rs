@@ -1,9 +1,14 @@
-//! Whether the configured origin is the one that the whole group shares.
+//! Checks that the configured object store is usable and is shared by the whole cluster.
 //!
-//! The first replica of a group says in the origin that it belongs to the group, the
-//! others must find that there: a directory of the same name on another machine, or one
-//! that is not mounted yet, would split the group's blobs, and each half would look
-//! healthy. A replica that has seen its group's origin once expects it for ever after. A copy is told by [`crate::signs`].
+//! The first coordinator of a cluster writes a marker into the object store, and the other
+//! coordinators must find it. Otherwise a directory of the same name on another machine, or one
+//! that is not mounted yet, would split the cluster's blobs while each half looked healthy. A
+//! coordinator that has seen the marker once requires it from then on. The `signs` module detects a
+//! copy of the object store, which has the marker too.
+//!
+//! A coordinator with a failing object store gives up leadership only if its own probe fails and
+//! another voter's store works. Failed reads and writes of jobs are reported but do not count. If
+//! they did, leadership would rotate endlessly in a cluster whose object store is full.
 
 use std::path::Path;
 use std::pin::pin;

@@ -1,7 +1,17 @@
-//! Which agents said that they have a large tree: the leader's memory, so that those who want it next ask them.
+//! Tracks which agents have a large tree, so that other agents can fetch it from those peers.
 //!
-//! The question is the announcement, so a holder may have little of it yet. Nothing depends on any of this being true:
-//! what is forgotten, late or a lie costs the coordinators' bytes, and no more.
+//! This information is only in the leader's memory. If it is lost, late or false, the only cost is
+//! that the coordinators serve more bytes.
+//!
+//! # Design
+//!
+//! - An agent's request for peers also announces the agent as a peer, so a peer may not have the
+//!   whole tree yet.
+//! - An agent announces every large tree that a job uses, not only the trees that it has to
+//!   download. After a small commit no agent is missing much, so no peer would be listed otherwise.
+//! - Each peer generates the key for its own tickets, so no such secret is in the Raft log.
+//! - A peer is no longer listed after two agents report corrupt data from it, until it restarts.
+//!   The reports are not verified, because a false report costs only bandwidth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};

@@ -1,11 +1,18 @@
-//! A restored farm takes over from the one that it goes on from, whose coordinators may come back.
+//! Lets a restored farm shut down the original farm, whose coordinators may come back.
+//!
+//! A takeover happens only on request. If every restore took over, a restore drill that names the
+//! production object store would shut down the production farm.
+//!
+//! # Protocol
 //!
 //! 1. `stead restore --take-over` writes the object `taken-over/OLD`, which names the new cluster.
-//! 2. Where that named another one before, as when one backup is restored twice, that is taken over, too;
-//!    and so is each that has gone on from it without a word, as by `stead recover`.
-//! 3. A coordinator of a cluster that was taken over does not start, and one that runs ends.
-//! 4. One that cannot read the object store goes on, but accepts no run. This is no lock.
-//! 5. Nothing else changes: who removes the object has the old farm back.
+//! 2. If that object already names another cluster, for example because one backup was restored
+//!    twice, that cluster is taken over too. So is every cluster that continued from the old one
+//!    without a takeover, as after `stead recover`.
+//! 3. A coordinator of a cluster that was taken over refuses to start, and a running one exits.
+//! 4. A coordinator that cannot read the object store keeps running but accepts no runs. The object
+//!    is not a lock.
+//! 5. Nothing else changes. Deleting the object makes the old farm usable again.
 
 use std::time::Duration;
 

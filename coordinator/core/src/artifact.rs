@@ -1,4 +1,11 @@
-//! Artifacts: named outputs of runs.
+//! Artifacts: the named outputs of a run.
+//!
+//! An artifact belongs to the job that recorded it, and a later attempt of that job replaces it.
+//! Another job can replace it only with `overwrite`, or after a retry of the run has queued the
+//! owning job again.
+//!
+//! When a retry plans a job again, the old job's artifacts stay until they are recorded again. The
+//! job may need an artifact that it overwrote in its earlier attempt.
 
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{FailureClass, JobId};

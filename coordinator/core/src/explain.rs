@@ -1,5 +1,9 @@
-//! Why a job waits: a reading of the state and of who is connected. Nothing is decided
-//! here but which jobs are given up: those that no agent that is known could ever run.
+//! Explains why a job waits, from the state and the set of connected agents.
+//!
+//! The only decision made here is which jobs fail as unplaceable: those that no known agent could
+//! ever run. An agent that has left still counts as known until it is removed. A job that only such
+//! agents could run is reported by `stead status` but stays queued. `apply` makes this decision, so
+//! changing the rule requires a new feature level.
 
 mod wait;
 

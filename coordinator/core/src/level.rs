@@ -1,11 +1,17 @@
-//! The feature level: what all replicas of the group understand. A kind of proposal,
-//! or a change to what an old kind does, counts only from the level on that brought it,
-//! so that replicas of two versions work together while one takes the other's place.
+//! Feature levels, which let coordinators of two versions work together during an upgrade.
 //!
-//! What is hashed into the chain may differ between versions, for a row may have new
-//! fields. So the chain is not compared while some replica knows a later level than is in
-//! force, and begins anew once none does: with a level that is raised, and where the last
-//! replica of a later version went back or left.
+//! The cluster's feature level is one that every coordinator supports. A new kind of proposal, or a
+//! change to the effect of an existing kind, applies only from the level that introduced it.
+//!
+//! # Design
+//!
+//! - All changes between two releases share one level. The behavior of a released level never
+//!   changes. The seeded scenarios in `tests/fuzz.rs` check this.
+//! - Two versions can hash the same row differently, because the newer version may have added
+//!   fields. The hash chain is therefore not compared while any coordinator supports a higher level
+//!   than the cluster's.
+//! - The chain restarts once no coordinator supports a higher level. That happens when the level is
+//!   raised, and when the last coordinator of a newer version is downgraded or removed.
 
 use crate::proposal::{NewRun, Proposal};
 

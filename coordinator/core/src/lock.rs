@@ -1,16 +1,26 @@
-//! Locks: a concurrency group that all jobs of a called workflow are in together.
+//! Locks: a concurrency group that all jobs of a called workflow hold together.
 //!
-//! The protocol, to be attacked.
+//! The state has no concept of a called workflow. A lock is a placeholder job instead, so it uses
+//! the same queueing, cancellation and deadlock detection as any other job.
 //!
-//! 1. Before the first of those jobs the planner makes one that never runs, the lock. Its key is what theirs begin with.
-//! 2. It stands in line as any job does. When its turn comes it succeeds, so that a plan is due, and stays the holder.
-//! 3. It gives the group back once none of those jobs is open and no plan of the run is due: then none is to come.
-//! 4. Who cancels it cancels those jobs, and marks it as lost. A plan that does not know of that is refused, and the next
-//!    one starts only what a cancel lets start. The group is free when that has ended, too.
-//! 5. One whose jobs only wait for people or for time is cancelled so by a rollback that waits for its group, or its run's.
+//! # Protocol
 //!
-//! *Late, doubled, from an old leader*: nobody says when a call is over; that is read off the rows in each step that
-//! writes the run. *A retry* forgets its locks, and plans anew whatever is to run behind one.
+//! 1. The planner creates the lock before the first job of the called workflow. The lock never
+//!    runs. Its key is the prefix of the keys of those jobs.
+//! 2. The lock waits for its group like any job. When its turn comes, it succeeds, which makes a
+//!    plan due. It remains the holder of the group.
+//! 3. The lock releases the group once none of its jobs is unfinished and no plan of the run is
+//!    due. No further job can be created at that point.
+//! 4. Cancelling the lock cancels its jobs and marks the lock as lost. A plan made without that
+//!    mark is rejected. The next plan starts only the jobs that may run after a cancellation. The
+//!    group is released when those have finished too.
+//! 5. The lock keeps the group while its jobs wait for approvals or timers, so that no other
+//!    deployment starts in the middle of this one. The exception is a rollback that waits for the
+//!    lock's group or its run's group: the rollback cancels such a lock.
+//!
+//! No proposal announces the end of a called workflow. Every proposal that writes the run derives
+//! it from the rows, so late or duplicate proposals from an old leader are harmless. A retry
+//! discards the run's locks, and plans again every job that is to run under one.
 
 use std::sync::Arc;
 

@@ -1,16 +1,24 @@
-//! How many pods each pool should have, and which ones go: a policy on a version of the state and a
-//! list of pods. Like placement it is no part of `apply`.
+//! Decides how many pods each pool should have and which pods to delete.
 //!
-//! 1. An agent has the name of its pod, and a pod says which pool it is of. So the list of pods and the
-//!    state are all there is to know: a new leader forgets no pod, only for how long each was idle.
-//! 2. Jobs that wait are packed into the room that agents have, then into pods that are about to be
-//!    agents, then into new ones (`demand`).
-//! 3. An agent that is to go is drained first, without a deadline. That is in the state, and from then on
-//!    `apply` grants it nothing, whoever leads.
-//! 4. Its pod is deleted when it is drained and holds no lease, which stays true once it is: so an old
-//!    leader, or a call that comes late or twice, ends no job.
-//! 5. A pod without an agent is deleted if it has no node, or has had one for minutes in vain.
-//! 6. A new template is tried by one pod, beside the old ones. Until that works only one of them goes, to make room for it.
+//! Like placement, this policy runs outside `apply`. Its inputs are a snapshot of the state and a
+//! list of pods. The leader scales pools itself because HPA and KEDA delete arbitrary pods,
+//! including busy ones.
+//!
+//! # Protocol
+//!
+//! 1. An agent has the name of its pod, and a pod names its pool. Pools therefore need no rows or
+//!    proposals of their own. A new leader loses only the idle time of each pod.
+//! 2. Queued jobs are packed into the free capacity of agents, then into pods that are starting,
+//!    then into new pods (`demand`).
+//! 3. An agent is drained, without a deadline, before its pod is deleted. The drain is in the
+//!    state, so `apply` grants the agent no further leases under any leader.
+//! 4. The pod is deleted once its agent is drained and holds no lease. That condition stays true,
+//!    so an old leader or a late or duplicate API call cannot interrupt a job.
+//! 5. A pod without an agent is deleted if it has no node, or if it has had a node for minutes
+//!    without its agent registering.
+//! 6. A new template is tested with one pod beside the old pods, like a Deployment's `maxSurge`.
+//!    The pool never exceeds `max` for this: at most one old pod is deleted to make space. Once the
+//!    new pod works, old pods are replaced a quarter at a time.
 
 mod demand;
 

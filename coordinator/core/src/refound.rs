@@ -1,10 +1,16 @@
-//! A new group that goes on from the state of another one: from a backup, or from what a
-//! survivor has.
+//! Creates the state of a new cluster from a backup or from a surviving coordinator.
 //!
-//! The other group may have gone on after that state, or still do. So nothing that it can
-//! have given out since is given out again, and nothing that it said is believed here:
-//! ids, epochs and versions jump, leases end, agents are strangers until they register.
-//! They jump further the older the state is, so that a second group from one backup is ahead of the first.
+//! The old cluster may have advanced beyond that state, and may still be running. The new cluster
+//! therefore reuses no identifier that the old one could have issued since. IDs, epochs and
+//! versions jump ahead, all leases end, and agents must register again.
+//!
+//! # Design
+//!
+//! - The size of the jump grows with the age of the state, so a second cluster restored from the
+//!   same backup is ahead of the first. A count of restores would not work, because no place to
+//!   store the count survives a restore.
+//! - A run that was in progress continues, but deploys nothing until it is retried
+//!   (`Run::doubted`). The old cluster may have finished that run and deployed newer ones.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
-//! The state as a whole: its tables, the one way in, and what is hashed.
+//! The replicated state: its tables, `apply` and the hash chain.
+//!
+//! A rejected proposal changes no row, but it is still hashed into the chain. Coordinators must
+//! agree on which proposals they rejected as well as on the rows that they wrote.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

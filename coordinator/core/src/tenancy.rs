@@ -1,4 +1,11 @@
-//! Rows of projects, and what proposals say of them.
+//! Row types for projects, and the project data that proposals carry.
+//!
+//! The name of a cache scope contains the run's trust level and a hash of its ref: `@7/own-HASH` or
+//! `@7/foreign-HASH`. `@7/REF` would be unsafe, because the submitter chooses the ref. A fork's
+//! branch `topic` must not reach the cache of the project's branch `topic`.
+//!
+//! Untrusted runs share a scope by pull request number, because many forks use the same branch
+//! names.
 
 use steading_model::codec::{record, variants};
 use steading_model::limits::QUEUED_JOBS_DEFAULT;

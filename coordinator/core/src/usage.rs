@@ -1,5 +1,10 @@
-//! How long slots were held, and how long they were there, by month, project and pool: runs are
-//! forgotten, and this is not. What that costs is no business of the state.
+//! Slot time used and available, by month, project and pool. These rows outlive their runs.
+//!
+//! The state counts time and never money. Prices are part of each coordinator's configuration and
+//! can differ, but `apply` must give the same result everywhere. The leader therefore checks a
+//! project's monthly cap before it proposes a run (`coordinator/src/prices.rs`).
+//!
+//! Idle time is the slot time of connected agents minus the slot time of attempts.
 
 use std::collections::BTreeMap;
 

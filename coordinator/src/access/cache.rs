@@ -1,20 +1,39 @@
-//! What an instance name of the cache services opens, and for whom.
+//! Maps the instance names of the cache services to blobs and scopes, and checks access to them.
 //!
-//! | name | blobs | results of actions |
+//! | Instance name | Blobs | Action results |
 //! | --- | --- | --- |
-//! | `web`, `@7` | the project's | its trusted scope |
-//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | the same | that scope, or a [tool's](super::tools) below it |
-//! | `@0` | those from before the farm had projects | none that a run reads |
-//! | none | see [`unnamed`] | likewise |
+//! | `web`, `@7` | The project's | The project's trusted scope |
+//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | The project's | That scope, or a tool's below it |
+//! | `@0` | Those from before the farm had projects | None that a run reads |
+//! | Empty | See `unnamed` | See `unnamed` |
 //!
-//! Clients read with `read` and put blobs with `run`. Agents have what their leases need, by the
-//! names that their offers say. A result in a scope of runs is taken from who holds the claim.
+//! Clients need the `read` permission to read, and `run` to upload blobs. An agent has access to
+//! what its leases require, under the instance names in its offers. Only the holder of the claim
+//! can write a result into a scope that runs read.
 //!
-//! Attacked. *A replica that is behind*: it asks the leader before it refuses, and before it takes a
-//! result; a right that was taken away it honours until it hears of that. *Late*: a lease that ended
-//! has no claim, and opens nothing. *An old project called `@7`*: its runs are in the undivided space,
-//! and claim under another name. *Hostile agent*: it has the blobs of projects in which it has a
-//! lease, and writes no scope but its runs'.
+//! # Design
+//!
+//! - The cache services get a project's blob space only from this module. Projects share no space,
+//!   so a third-party action is fetched once for each project.
+//! - A regular run may claim a hermetic step in the trusted scope and write the result there. The
+//!   agent requests this. The coordinator checks the run at the time of the claim, and the action's
+//!   `isolation` and `network` properties when the result arrives.
+//! - The coordinator cannot verify the result itself, or that the step received no secret. It
+//!   trusts the agent, which is why untrusted jobs run on separate agents.
+//! - A project can turn this sharing off with `--own-results`. File modification times are in no
+//!   cache key, so a branch with different times can put a stale `make` output into a trusted
+//!   build.
+//! - A coordinator passes a read barrier before it accepts a result or denies access. It allows
+//!   blob reads from its local state, so a lagging coordinator honors a revoked permission until it
+//!   catches up.
+//! - A lease that has ended holds no claim and grants no access. Its agent cannot store the step's
+//!   result.
+//! - A compromised agent can reach the blobs of the projects in which it holds a lease. It can
+//!   write only to the scopes of those runs.
+//! - Agents reuse an action result for at most ten seconds before they ask a coordinator again. A
+//!   quarantine therefore takes effect without being sent to any agent.
+//! - A project from an older version may be named `@7`. Its runs use the `@0` space and claim under
+//!   a different name.
 
 use std::sync::Arc;
 

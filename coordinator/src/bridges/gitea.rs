@@ -162,7 +162,8 @@ impl Gitea {
         }
         let is_busy = match self.forge {
             Forge::Forgejo => runners.iter().any(|runner| runner.status == "active"),
-            // Its `busy` is false also for one that has a job.
+            // In Gitea 1.25.5, `busy` only means that the runner reported recently. It is false
+            // right after the runner takes a job.
             _ => {
                 let jobs: Value = self.call(Method::GET, "jobs?status=in_progress").await?;
                 jobs["jobs"].as_array().into_iter().flatten().any(|job| job["runner_name"] == name)

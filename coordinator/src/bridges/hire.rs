@@ -1,4 +1,10 @@
-//! Hires as many of a forge's own runners as jobs wait for one.
+//! Provisions one ephemeral runner for each job that waits at the forge.
+//!
+//! The number to provision is the forge's current count of waiting jobs minus the runners that have
+//! no job yet. Forgejo is served by this count too, not by its job handles.
+//!
+//! The proposal includes the total number of runs that the bridge has ever created. If two leaders
+//! provision for the same jobs, only one proposal is accepted.
 
 use std::sync::Arc;
 use std::time::Duration;

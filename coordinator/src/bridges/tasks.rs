@@ -1,5 +1,16 @@
-//! Jobs of Forgejo and Gitea that the farm executes itself: the leader takes one from the forge, and admits it
-//! as a pipeline of one job. Every attempt reports under the same registration, so the forge sees one job.
+//! Runs Forgejo and Gitea jobs with the farm's own executor.
+//!
+//! The leader takes a task from the forge and admits it as a workflow with one job. Every attempt
+//! reports under the same runner registration, so the forge sees one job.
+//!
+//! # Design
+//!
+//! - The leader takes the task, not an agent, so that the task is planned, assigned a trust level
+//!   and placed like any other run. An untrusted task never reaches a regular agent, and a task's
+//!   secrets are stored encrypted in the object store.
+//! - Gitea never hands out a task twice. A task is lost if the leader crashes between Gitea's
+//!   response and the Raft commit. A leadership transfer or a clean shutdown waits until that
+//!   interval has passed (`Replica::keep_leading`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,14 +1,24 @@
-//! What jobs save for later ones under keys of their own, as `actions/cache` does.
+//! Entries that jobs save under their own keys for later jobs, as with `actions/cache`.
 //!
-//! `caches/CLUSTER+PROJECT/BRANCH.VERSION/KEY.e` is an entry, `….r` says when it was read last.
-//! A job reads what its branch has, then what the target of its pull request and the default
-//! branch have; it writes to its own branch only. Which those are, its run knows ([`scope`]).
+//! An entry is the object `caches/CLUSTER+PROJECT/BRANCH.VERSION/KEY.e`. The matching `.r` object
+//! records when the entry was last read. A job reads from its own branch, then from its pull
+//! request's base branch, then from the default branch. It writes only to its own branch (`scope`).
 //!
-//! Attacked. *Late, or lost answer*: who saves again hears that the key is taken, and by what.
-//! *Two at once*, or *an old leader*: an object is created only if there is none, so the first
-//! stands for everybody. *Power cut*: content is durable before its entry is made. *A dead
-//! attempt*: its lease is refused; what it had not finished has no name. *Hostile job*: keys lead
-//! to no other folder ([`place`]), and a pull request cannot change what other branches find.
+//! # Design
+//!
+//! - Entries are objects and not rows of the replicated state. A build may save thousands of them,
+//!   and losing one costs only time.
+//! - The path of an entry reflects the prefix of its key, so a directory listing answers a lookup
+//!   by restore key (`place`).
+//! - An entry is created only if it does not exist. The first writer wins, even against a
+//!   concurrent job or an old leader. A repeated save is told that the key is taken, and by which
+//!   content.
+//! - The content is durable before its entry is created, so a power failure leaves no dangling
+//!   entry.
+//! - A lost attempt cannot save, because its lease is rejected. No entry refers to its partial
+//!   uploads.
+//! - A key cannot escape its directory, and a pull request cannot change the entries that other
+//!   branches read.
 
 mod place;
 mod scope;

@@ -123,7 +123,9 @@ impl Api {
         Ok(hooks)
     }
 
-    /// In place of those that go there: Gitea answers a change of a hook's secret well, and keeps the old one.
+    /// Deletes the webhooks for `url` and creates a new one. Updating would not work: Gitea accepts
+    /// a new secret but keeps the old one. In Gitea 1.25.5, a PATCH without `events` also resets
+    /// the webhook to pushes only.
     pub(super) async fn set_hook(
         &self,
         found: &Found,

@@ -57,7 +57,8 @@ impl Events {
                 };
                 self.replica.propose(gone).await?;
                 if kind == "delete" {
-                    // Gitea gives the pull requests that were for this branch another base, and says nothing.
+                    // Gitea 1.25.5 retargets the pull requests that had this branch as their base,
+                    // and sends no webhook for that.
                     self.leave_to_poll(name, "");
                 }
                 return Ok(
@@ -68,8 +69,9 @@ impl Events {
         };
         let known = state.head(name, &event.moved.head);
         let Move { head, before, after } = &event.moved;
-        // Only GitHub's say when they were made: the date that Gitea's have is that of the push before. And only its
-        // pull requests say where they were.
+        // Only GitHub's push webhooks carry the time of the push. In Gitea 1.25.5,
+        // `repository.updated_at` is the time of the previous push. Also, only GitHub's pull
+        // request webhooks name the previous head.
         let is_github = link.api.forge == Forge::GitHub;
         let follows = match known {
             "" => is_github,

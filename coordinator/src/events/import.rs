@@ -1,4 +1,17 @@
-//! An event's import: a run of one job, so that leases, logs and cancel are the usual ones.
+//! Fetches an event's commit with a source fetch job.
+//!
+//! The job is a run of its own, so it has the usual leases, logs and cancellation.
+//!
+//! # Design
+//!
+//! - A failed fetch is retried only once the leader itself can reach the forge's Git server. Until
+//!   then the event waits without using up a try, as it does when the forge's API is down.
+//! - If GitHub has no merge commit for a pull request, the leader asks the API for the reason. That
+//!   request also makes GitHub start computing the merge.
+//! - The merge commit's first parent is checked only if the base branch has changed since the
+//!   commit was last tested. Otherwise the payload's `base.sha` is often older than the merge.
+//! - No row stores a pull request's base branch. The previous base is read from the payload of the
+//!   last event that started runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -96,7 +96,7 @@ impl Of<'_> {
             }
             "release" => (release(event, payload), "/none"),
             "merge_group" => (merge_group(event, payload), "/merge_group/head_commit/timestamp"),
-            // Of a branch Gitea sends no push then.
+            // Gitea 1.25.5 sends a `push` webhook for a deleted tag, but not for a deleted branch.
             "delete" if is_gitea && payload["ref_type"] == "branch" && payload["sha"].is_null() => {
                 let head = format!("refs/heads/{}", text(payload, "/ref"));
                 let before = self.state.head(self.repository, &head).to_owned();

@@ -1,9 +1,14 @@
-//! Statuses, told until the forge says yes.
+//! Reports commit statuses, and retries until the forge accepts them.
 //!
-//! A forge keeps whichever status came last, and has no way to say which is newer. So those of a repository go out
-//! one after the other, and their words are made when they are sent. One of which no answer was heard, and whatever
-//! the leader before was sending, may still arrive: the last word under its name is then said again when that
-//! can no longer be.
+//! # Design
+//!
+//! - A forge keeps the status that arrived last and cannot tell which status is newer. The statuses
+//!   of a repository are therefore sent one at a time, and each is computed just before it is sent.
+//! - A request that got no response, or a request of the previous leader, may still arrive later.
+//!   The final status of that name is sent again once such a request can no longer arrive.
+//! - A merge queue requires the same status names as its pull requests, so its statuses are renamed
+//!   when they are sent. The state keeps the original names, because coordinators of two versions
+//!   must write the same rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,17 +1,24 @@
-//! Passes on to the leader what clients ask a replica that does not lead.
+//! Forwards client requests from a follower to the leader.
 //!
-//! The protocol: a request goes on as it is, headers, body and trailers, with two
-//! headers more. [`HOP`] says that it was passed on once, and is not passed on again:
-//! two confused replicas send a request in no circle, the second one answers with the
-//! hint. [`ON_BEHALF_OF`] says who asked; the leader believes it from coordinators only,
-//! and what a client says there itself is thrown away here.
+//! A request is forwarded with its headers, body and trailers, plus two more headers:
 //!
-//! What can go wrong: without a leader the request waits for one, for a while. A
-//! leader that cannot be reached is asked for again, as long as nothing of the request
-//! has been read. One that is lost later ends the answer with UNAVAILABLE, even if it is
-//! still there (stopped, or cut off from all but this replica); whether the request was
-//! heard is then as unknown as to a client whose own connection broke, and it asks again
-//! under the same request id, watch token or log offset.
+//! - `HOP` marks the request as forwarded. A follower that receives such a request answers with a
+//!   leader hint, so two coordinators with stale views cannot forward in a loop.
+//! - `ON_BEHALF_OF` names the original caller. The leader trusts this header only from
+//!   coordinators, and the follower discards any value that the client sent.
+//!
+//! Watches and log streams use a separate connection with a small flow-control window for each
+//! stream. A client that stops reading therefore stalls no other request.
+//!
+//! # Failures
+//!
+//! - If there is no leader, the request waits for one until a timeout.
+//! - If the leader is unreachable, the request is retried as long as none of its body has been
+//!   read.
+//! - If the leader is lost later, the response ends with `UNAVAILABLE`. This includes a leader that
+//!   is still connected but is stopped or cut off from the other coordinators. As after a broken
+//!   connection, the client cannot know whether the request took effect. It retries with the same
+//!   request ID, watch token or log offset.
 
 mod body;
 mod layer;

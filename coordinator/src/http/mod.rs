@@ -1,10 +1,14 @@
-//! The HTTP door: hooks of forges, and the page.
+//! The web server, which receives forge webhooks and serves the web UI.
 //!
-//! The page is a client of the gRPC services in its visitor's name, over a channel that knows only the methods
-//! which it needs. So it shows no more than `stead` would, and any replica serves it. It is made whole on the
-//! server; one script fetches it again and changes what differs.
+//! # Design
 //!
-//! All that strangers wrote is escaped by the templates. What is not goes through `markdown` or `ansi`.
+//! - The web UI calls the gRPC services on behalf of the signed-in user, over a channel that has
+//!   only the methods that the UI needs. It has no access rules of its own and shows no more than
+//!   the CLI would. Any coordinator can serve it.
+//! - Pages are rendered entirely on the server. One script fetches the page again and patches the
+//!   differences. Compared with a stream of updates, this leaves one rendering path and nothing to
+//!   resume when a different coordinator answers.
+//! - The templates escape all untrusted text. The only exceptions go through `markdown` or `ansi`.
 
 mod ansi;
 mod hook;

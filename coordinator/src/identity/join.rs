@@ -1,4 +1,15 @@
-//! The `Join` service.
+//! The `Join` service, which issues and renews certificates.
+//!
+//! # Design
+//!
+//! - Join tokens created by a denied admin are rejected here. They are not revoked in `apply`, so
+//!   the check needs no feature level and `stead allow` makes them valid again.
+//! - A client that presents another system's OIDC token becomes a guest. Only its certificate
+//!   records this. A guest has no row, does not own its name and cannot renew its certificate.
+//! - OIDC tokens have no replay protection, because GitLab gives a job one token for its whole
+//!   duration.
+//! - Coordinators never fetch an issuer's public keys. The CLI fetches them with `curl`, and they
+//!   are stored in the state.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

@@ -1,10 +1,13 @@
-//! Identities: the coordinator's own, and those that it gives to others.
+//! The coordinator's own certificate, and the certificates that it issues.
 //!
-//! Every coordinator has a CA of its own (`ca/` in its data directory, mode 0700). The
-//! founder's is a root; who joins makes a key and has it certified by the coordinator
-//! that answers. The certificates are rows of the replicated state, each an anchor for
-//! everybody, so that the loss of a replica loses nothing; the keys never leave their
-//! machine. The coordinator's own certificate (`identity/`) is signed by its own CA.
+//! Every coordinator has its own CA (`ca/` in its data directory, mode 0700), which signs the
+//! coordinator's certificate (`identity/`). The first coordinator's CA is a root. A joining
+//! coordinator generates a CA key, and the coordinator that handles the request certifies it.
+//! Private keys never leave their machine.
+//!
+//! The CA certificates are rows of the replicated state, and each is a trust anchor for the whole
+//! farm. Losing a coordinator therefore invalidates no certificate. With a single anchor, the
+//! certificate chain would grow each time that a coordinator is replaced.
 
 mod ca;
 mod join;

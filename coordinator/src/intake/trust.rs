@@ -1,5 +1,14 @@
-//! How far a run is believed. A caller's words can lower that, never raise it: only a grant with
-//! `vouch` makes them count.
+//! Decides the trust level of a run.
+//!
+//! The contents of a submission can lower the trust level but never raise it. A submitted ref and
+//! commit are trusted only if the submitter has the `vouch` permission.
+//!
+//! # Design
+//!
+//! - Admins do not have `vouch` implicitly. An admin's experiment from a laptop must not count as a
+//!   run of the default branch.
+//! - A run with uncommitted changes is never verified, because its source differs from its commit.
+//! - A partial run is never verified, because the jobs that it omits may be the ones that fail.
 
 use serde_json::Value;
 use steading_core::{Project, Repository, State, Tenancy, matches};

@@ -1,4 +1,8 @@
-//! The farm's own keys: made, used, and shown to the world.
+//! Creates, uses and publishes the keys that sign the farm's OIDC tokens.
+//!
+//! The keys are rows of the replicated state, encrypted with `seal.key`. A separate key file would
+//! need its own code for joining, backups, restores and rotation. The first key is created on first
+//! use.
 
 use anyhow::{Context as _, bail};
 use aws_lc_rs::encoding::AsDer as _;

@@ -1,4 +1,8 @@
-//! The few calls that pools make of Kubernetes' API server: JSON over HTTP/2, as a service account.
+//! A minimal Kubernetes API client for pools: JSON over HTTP/2, as a service account.
+//!
+//! Pools make only a few kinds of calls, so the client uses tonic's HTTP/2 channel. The `kube`
+//! crate would add the types of the whole Kubernetes API to the build. Putting `kube` behind a
+//! Cargo feature would leave code that CI does not compile.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

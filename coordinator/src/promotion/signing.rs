@@ -1,7 +1,12 @@
-//! What the farm signs, and how that is checked: envelopes of DSSE 1.0.2, ECDSA P-256 with SHA-256.
+//! Signs and verifies DSSE 1.0.2 envelopes, using ECDSA P-256 with SHA-256.
 //!
-//! Signatures are DER, and `keyid` is the SHA-256 of the public key: securesystemslib takes no other signature, and
-//! skips one whose id is not that of its key.
+//! # Design
+//!
+//! - Signatures are DER-encoded, and `keyid` is the SHA-256 of the public key. securesystemslib
+//!   1.6.0 accepts no other encoding, and skips a signature whose `keyid` differs from the ID of
+//!   its key.
+//! - Signing keys are encrypted rows of the replicated state. A separate key file would need its
+//!   own code for joining, backups and rotation.
 
 use anyhow::{Context as _, bail};
 use aws_lc_rs::digest::{SHA256, digest};

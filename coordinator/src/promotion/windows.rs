@@ -1,5 +1,13 @@
-//! When an environment is closed. Each minute is judged by what the wall clock of the zone shows in it, so an hour
-//! that comes twice is closed twice, and one that is left out needs no rule.
+//! Deployment freezes.
+//!
+//! # Design
+//!
+//! - Each minute is judged by the local time in the freeze's time zone. When daylight saving time
+//!   changes, a repeated hour is frozen both times and a skipped hour needs no special rule.
+//! - `apply` does not evaluate freezes, because coordinators may have different time zone data. The
+//!   leader evaluates them and proposes the time until which an environment is open.
+//! - The Raft log's time stands still while it is ahead of the leader's clock. During that time, an
+//!   environment is open only if it is open by both times.
 
 use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
 use jiff::tz::TimeZone;

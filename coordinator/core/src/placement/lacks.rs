@@ -1,5 +1,11 @@
-//! Keeps jobs away from agents without bash or node, where the farm has others for them. No workflow
-//! names these two, for GitHub's machines all have them; a job may do without, so nobody is shut out.
+//! Keeps jobs off agents without bash or node if the farm has other agents for those jobs.
+//!
+//! Workflows never ask for these two programs, because every GitHub-hosted runner has them. An
+//! agent announces a missing program with a label.
+//!
+//! Excluding such agents entirely would block jobs that need neither program. Retrying a failed job
+//! on another agent would repeat its earlier steps on every attempt, to no avail if no agent has
+//! the program.
 
 use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
 use steading_model::plain_label;

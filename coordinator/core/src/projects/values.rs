@@ -1,4 +1,7 @@
-//! Secrets and variables of projects. The state has a secret as the coordinators sealed it.
+//! Secrets and variables of projects.
+//!
+//! The coordinators encrypt a secret before it enters the state. Variables are not encrypted,
+//! because they become part of each submission as plain text and appear in logs.
 
 use steading_model::limits::{
     NAME_BYTES_MAX, SEAL_BYTES, SECRETS_BYTES_MAX, VALUE_BYTES_MAX, VARIABLES_BYTES_MAX,

@@ -1,4 +1,8 @@
-//! Persons: approvals count them, and not names.
+//! Persons, who are the unit in which approvals are counted.
+//!
+//! A person can have several aliases, and counts once under all of them. A new key for an existing
+//! name is treated as a new alias. Otherwise an admin could impersonate any approver by creating
+//! one join token.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,22 @@
-//! Requests that want the same place: what is older never goes live after what is newer, unless somebody asks for that.
+//! Orders deployment requests that compete for the same target or concurrency group.
+//!
+//! An older release never goes live after a newer one unless a user explicitly asks for it.
+//!
+//! # Design
+//!
+//! - A job that waits for approval holds no concurrency group. The rules in this module restore the
+//!   order that GitHub gets from its groups: a request that a newer one has overtaken is cancelled.
+//!   `ops/docs/environments.md` lists the exceptions.
+//! - With `queue: max`, a request waits for earlier runs instead, even if they are waiting at a
+//!   gate that its own run does not have. A request never waits for a later run, so waits cannot
+//!   form a cycle.
+//! - These rules cancel single jobs of a run that continues, which GitHub rarely does. The planner
+//!   runs the dependents of such a job only if they would also run in a cancelled run
+//!   (`coordinator/pipeline/src/plan/refusal.rs`).
+//! - Making `cancelled()` true for those dependents would not work, because the older run's undo
+//!   job would then run after the newer run's deployment.
+//! - A promotion never overtakes a rollback, even if it was requested later. Any push can cause a
+//!   promotion, and its release may have the same defect.
 
 use std::collections::BTreeMap;
 

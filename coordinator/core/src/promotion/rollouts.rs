@@ -1,4 +1,17 @@
-//! What is live, and what a rollout has done so far. The agent does the work; here it is written down, under its lease.
+//! Records which release is live and how far each rollout has progressed.
+//!
+//! The agent performs the rollout and reports its progress under its lease.
+//!
+//! # Design
+//!
+//! - The lock and the history belong to a target: an environment together with a release name. Many
+//!   services can share one `production` environment without blocking each other. A job without a
+//!   release takes no lock, as on GitHub.
+//! - A job that precedes a rollout, such as a migration, should set `deployment: false`. Otherwise
+//!   its success marks the release as live, and that mark is removed when the rollout is requested.
+//! - The planner cannot set `deployment: false` automatically. The environment of a job that is not
+//!   planned yet is unknown, and a rollout in another environment may be waiting for the release to
+//!   be live in this one.
 
 use std::sync::Arc;
 

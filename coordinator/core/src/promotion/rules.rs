@@ -1,4 +1,14 @@
-//! What a request lacks: a reading of the state at one time. Nothing is changed here.
+//! Computes which of its environment's rules a deployment request does not meet yet.
+//!
+//! This module only reads the state.
+//!
+//! # Design
+//!
+//! - An environment whose rules depend on the commit accepts only verified runs. Otherwise the
+//!   submitter could choose the commit's author, and with it the person who is barred from
+//!   approving.
+//! - Project managers may roll back without being approvers, because they can already declare an
+//!   emergency.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
-//! Runs of any workflow that deploys, with approvals, failures, cancels and retries in any order: what must hold of their order.
+//! Property tests of the order of deployments.
+//!
+//! The tests generate random workflows, with approvals, failures, cancellations and retries in any
+//! order. They are here and not in the simulator because `apply` alone decides that order.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,8 +1,18 @@
-//! The index of a run's logs: a file on the leader's disk, `search/RUN`, with a filter for each MiB.
+//! The search index of a run's logs.
 //!
-//! It only spares reading: without it, or with one of an older version of the run, the logs are read through. So
-//! *a new leader* answers the same, more slowly, until it has made its own; *a power cut* leaves the old file or the
-//! new one; and *a hostile job* fills 64 MiB with a run, of 8 GiB.
+//! The index is the file `search/RUN` on the leader's disk, with a Bloom filter for each MiB of
+//! log.
+//!
+//! # Design
+//!
+//! - Logs are written once, searched rarely and deleted by run, so they need no inverted index. A
+//!   search engine would be the largest dependency and a second store to keep consistent.
+//! - The index only saves reading. If the file is missing or belongs to an older version of the
+//!   run, the logs are scanned in full. A new leader returns the same results, more slowly, until
+//!   it has built its own files.
+//! - A power failure leaves either the old file or the new one.
+//! - The filters of one run are limited to 64 MiB and all files together to 8 GiB, so one job
+//!   cannot fill the disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
