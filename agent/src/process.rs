@@ -81,7 +81,8 @@ pub(crate) fn script_file(shell: &[String], script: &str) -> String {
     with_traps(shell, script, &format!("trap '' PIPE; {ENDS_AT_INT}"))
 }
 
-/// Else a shell goes on where its command has caught INT, as if this had done its work.
+/// Without this trap, a shell continues after a command that caught SIGINT. For example, turbo
+/// 2.11.19 exits with 0 when it is interrupted.
 pub(crate) const ENDS_AT_INT: &str = "trap 'exit 130' INT; ";
 
 /// The script with these before its first line, if it is one of `bash` or `sh`.

@@ -1,4 +1,8 @@
-//! Opening what a job's steps can open, for an agent that can open more.
+//! Opens files on behalf of a job, with only the access that the job's steps have.
+//!
+//! As on GitHub, an artifact may come from any path on the machine, and the agent can read more
+//! than the job's user. The agent therefore checks that user's permissions for every file. It never
+//! opens devices or sockets.
 
 use std::ffi::OsStr;
 use std::fs::File;

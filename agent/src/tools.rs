@@ -1,5 +1,9 @@
-//! A job's door for build tools (`steading_cas::door`). It opens for the first step that looks as if it had use for
-//! one, and lasts as long as the job: a port and a token of its own, and the scopes that the farm gives that job.
+//! A job's cache proxy for build tools (`steading_cas::door`).
+//!
+//! The proxy starts at the first step that appears to use it, and ends with the job. Each job has
+//! its own proxy, port and token, so the scopes that it may write are fixed at the start and expire
+//! with the job. On a farm, a job with secrets gets read-only access unless it sets `cache-mode`,
+//! because secrets cannot be masked in a tool's archives.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -1,5 +1,18 @@
-//! What a job's processes see of the machine: all of it, but for some folders of the job's own.
-//! The namespaces that this takes are made with the job's first process, and go with its last.
+//! A job's view of the file system: the whole machine, with some directories replaced by the job's
+//! own.
+//!
+//! # Design
+//!
+//! - The supervisor creates the mount and IPC namespaces once per job, with the job's first
+//!   process. A job whose steps are all cache hits needs none.
+//! - A job with its own home directory sees the same paths on every machine, because caches
+//!   identify files by path. A program that searches parent directories also finds no foreign files
+//!   there. `session/sight.rs` exempts jobs that use programs such as `sudo` or `docker`.
+//! - Creating the mounts costs more than a short job, so on a developer's machine the next job
+//!   reuses them. They must be at most ten seconds old, and neither the mount tables nor the root
+//!   directories of the job and the machine may have changed. Jobs with separate users always get
+//!   new mounts.
+//! - `stead run` creates the first job's mounts while the run is planned (`Supervisor::rehearse`).
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, DirEntry, File, Permissions};

@@ -1,8 +1,12 @@
-//! Results that a job's next steps are likely to want, asked for together: those of the keys that its steps had in the
-//! branch's last run. So a row of hits waits for the farm once, and not once for each.
+//! Prefetches the cache entries that a job's next steps had in the branch's last run, so that a
+//! series of hits costs one round trip. REAPI has no such call, so it uses Steading's `Results`
+//! service.
 //!
-//! It is a guess at questions, never at answers: a step gets an entry only by the key that it has computed itself, from the
-//! first of its scopes that has one, once, and while the answer is fresh. That there is none is never believed.
+//! A step receives a prefetched entry only for the key that it computed itself, from the first of
+//! its scopes that has one, once, and while the entry is fresh. A prefetched miss is never trusted.
+//!
+//! After two hits in quick succession, the job's task blocks in place instead of switching threads.
+//! A cancellation then waits until the next step's key is computed and its hit is applied.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,11 +1,12 @@
-//! What a job has around its workspace: its home, RUNNER_TEMP, `/tmp`, and what stands beside the
-//! workspace. A step that is cached as a whole finds there what earlier steps left, in copies, and
-//! its key covers that.
+//! The directories around a workspace: the home directory, `RUNNER_TEMP`, `/tmp` and the
+//! workspace's siblings. A step that is cached as a whole gets copies of the files that earlier
+//! steps left there, and its key covers them. Scanning the script for paths that leave the
+//! workspace would miss too many, so `outside.rs` does that only for files that are too large to
+//! copy, such as toolchains. A step that uses those is uncacheable.
 //!
-//! Not all of it: programs leave much in `/tmp` and RUNNER_TEMP under names that are new each time.
-//! There a step gets what it says the names of, or everything where it says that of the folder.
-//! What is too large to be copied for every execution, as toolchains are, it does not get; where
-//! it asks for that, it is no step for a cache (see [`super::outside`]).
+//! Programs fill `/tmp` and `RUNNER_TEMP` with random names, so a step gets only the entries that
+//! it names, or all entries if it names the directory. Packages in the home directory are copied if
+//! the step names the program that fetched them.
 
 mod look;
 

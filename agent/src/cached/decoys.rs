@@ -1,8 +1,13 @@
-//! Whether a cached step asked git, which it cannot see: its result would be another one than
-//! without a cache.
+//! Detects whether a cached step used the Git repository, which is hidden from it, or the event
+//! payload, which is not in its key.
 //!
-//! In its copy of the workspace something stands where the repositories are, and the kernel tells
-//! who opens what is in it. Whatever asks, a script, `go build` or a bundler, looks there first.
+//! inotify reports when the step opens the event file or the decoy that replaces a repository. A
+//! step that used Git runs again without the cache and is not cached for a day. The result of a
+//! step that read the event is not stored.
+//!
+//! Searching the inputs would not work. Bundlers and `go build` use Git without mentioning it, and
+//! one unused script that mentions `GITHUB_EVENT_PATH` would disable caching for a whole
+//! repository.
 
 use std::fs::{self, File, FileTimes};
 use std::io::{self, Write as _};

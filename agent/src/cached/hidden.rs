@@ -1,7 +1,9 @@
-//! What a cached step does not get of a folder around its workspace: settings that let somebody in,
-//! and what is too large to be copied. A link that leads nowhere stands there. Whoever asks what is
-//! behind it follows it, which the disk notes, and the kernel tells who lists the folder that it is
-//! in: the step's result would be another one than without a cache.
+//! Detects a step's access to files around its workspace that are not copied: settings with
+//! credentials, and large files. Such a step runs without the cache.
+//!
+//! A dangling symlink replaces each file. Its access time reveals even a check for existence, which
+//! an empty file would not. inotify reports listings of its directory. Redacted copies would not
+//! work, because no rule removes every secret from every format and leaves the file valid.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -254,9 +254,10 @@ pub(crate) fn in_any_run(
     same
 }
 
-/// The date, unless it is one of the job's without its part of a second, as CMake copies them: which
-/// second that is, and whether it was before the job began, is chance. Then it is the last one before.
-/// `until_ns`: when the step began that wrote it; what is younger is its own.
+/// Returns the time unchanged, unless it is a time of this job truncated to whole seconds, as
+/// `file(COPY)` and `install()` of CMake 4.1.2 produce. Such a time may fall before or after the
+/// job's start by chance, so it becomes the last instant before the start. `until_ns` is the start
+/// of the step that wrote the file; later times are that step's own.
 pub(super) fn without_second(time_ns: i64, begun_ns: i64, until_ns: i64) -> i64 {
     let last_ns = (begun_ns - 1).div_euclid(SECOND_NS) * SECOND_NS;
     let of_the_job = time_ns % SECOND_NS == 0 && (last_ns..until_ns).contains(&time_ns);

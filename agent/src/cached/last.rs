@@ -1,8 +1,9 @@
-//! What a job's steps depended on in its branch's last run, whichever agent ran it: an entry of the farm's cache under the
-//! job's name and the ref, in a scope like a build tool's. It is read once, and written at the job's end if a step had
-//! another key. Only for people and for [guesses](super::ahead), so what cannot be read or written is left.
+//! Records the dependencies of a job's steps in the branch's last run, on any agent. The record
+//! explains cache misses and drives prefetching (`ahead.rs`), so errors are ignored.
 //!
-//! Inputs are nobody else's, so of each it has the path and 16 bits: enough to name those that changed.
+//! The farm's cache has one entry per job and ref, in a scope like a build tool's. An entry per
+//! step would add a call to every hit. The entry is read once, and written at the job's end if a
+//! key changed. Forks can read it, so it holds only the path and 16 bits of each input's digest.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

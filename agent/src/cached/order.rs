@@ -1,5 +1,8 @@
-//! When a cached step wrote its outputs: kept with them, because the next step's tools compare
-//! times. They are kept by what they mean, for the next run is another time.
+//! The order in which a cached step wrote its outputs, and which outputs have the time of an input.
+//! The result stores both, because the tools of later steps compare file times.
+//!
+//! A hit gives the outputs new times, because its inputs come from another checkout. Ninja records
+//! absolute times in `.ninja_log` and `.ninja_deps`, so it rebuilds everything after a hit.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -38,7 +38,8 @@ const ROUNDS_MAX: u32 = 3;
 const UNCLAIMED: &str =
     "not cached: the coordinator did not grant this job the claim needed to store the result";
 const READS_ONLY: &str = "not cached: the job's `cache-mode` does not allow writing to the cache";
-/// Nobody would guess it: `findings/pnpm-reads-the-event-at-each-start.sh`.
+/// pnpm 9.15.9 reads the event payload at every start, through a bundled Yarn library. pnpm 10.18.3
+/// does not.
 const MANAGER_READS_EVENT: &str = "the step reads the event payload, which differs in every run \
                                    (pnpm 9 and Yarn 4 read it at startup); if the step does not \
                                    need it, start the script with `unset GITHUB_EVENT_PATH`";

@@ -1,6 +1,8 @@
-//! What a step's inputs say: something that is masked, or the name of a variable. Whatever a step
-//! runs may read a variable, so all that it runs is looked into: the script, the inputs, and the
-//! tools that its job fetched.
+//! Searches a step's script, its inputs and the job's fetched tools for secrets and variable names.
+//! Any of them may read a variable.
+//!
+//! Every step reads its inputs again, and every miss copies them again, because a write through a
+//! memory map need not update a file's time. Search results are therefore remembered by content.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read};

@@ -1,5 +1,13 @@
-//! What a cached step has of the job's secrets. Nothing that is masked is kept: neither for
-//! others nor here.
+//! Keeps masked values out of the local and the shared cache. Files are searched as raw bytes,
+//! without decompression. Artifacts are not searched, because the workflow asked to store them.
+//!
+//! A step's blobs enter the store provisionally. If the job masks a value later, the blobs that
+//! contain it are removed, unless they are also used elsewhere, such as in an artifact or the
+//! source.
+//!
+//! Such a blob stays until eviction if an earlier run stored it, if `stead` was killed, or if it
+//! was uploaded to the coordinators in a result. Another job's result is not searched for values
+//! that this job masked before it found the result.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};

@@ -1,6 +1,9 @@
-//! Whether a job serves something on this machine's network, where a step that may use the
-//! network finds it. What the outside world says is believed for a while; what a server says
-//! that this very job started is new each time.
+//! Detects servers that a job started on this machine. Their responses differ in every run, unlike
+//! those of the outside world, which the cache trusts for a while.
+//!
+//! A cached step with `network` shares the machine's network, because a separate one would need
+//! routes and NAT that an agent must not set up. Its result is neither stored nor reused while the
+//! job has a server, or while a listener exists that appeared after the job began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,8 @@
-//! The variables that a cached step gets: all that the job's other steps have, but for those that
-//! would be another one in each run, or are secret, where nothing that the step runs names them.
+//! The environment of a cached step. It matches that of other steps, except that secret and
+//! run-specific variables are omitted unless the step's `env`, script or inputs name them.
+//!
+//! If the step gets a secret, its result is not stored. A hash of the secret in the key would let a
+//! reader guess weak secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! Ports of a container's loopback that lead elsewhere: to the machine's loopback, whatever network
-//! the container has, through a socket in the job's folder; or to a service of the job.
+//! Forwards ports on a container's loopback interface to the machine's loopback interface or to a
+//! service of the job.
 //!
-//! A process in the container listens at the port and passes on. For the machine's, the agent
-//! listens at the socket and passes on to the port there.
+//! A process in the container listens on each port. To reach the machine, for example the agent's
+//! cache service, that process connects to a Unix socket in the job's directory, and the agent
+//! forwards the connection. The socket works regardless of firewalls and the container's network.
 
 use std::ffi::{OsStr, OsString};
 use std::io;

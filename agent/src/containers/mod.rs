@@ -1,6 +1,12 @@
-//! The containers of jobs: those that their steps run in, their services, and actions that are
-//! images. In each of them a supervisor of ours is process 1, which says the same as others over the
-//! container's standard input and output, and ends with whoever holds these.
+//! Job containers, service containers and the containers of Docker actions.
+//!
+//! Process 1 of a job container or an action's container is a Steading supervisor. It exchanges the
+//! usual frames over the container's standard input and output, and receives the lease deadline. It
+//! exits when its input closes, so the container ends with the agent.
+//!
+//! Services have no supervisor. GitHub lets a step restart a service or read its log, and some
+//! images must be process 1. Services and networks therefore outlive a killed agent, and `sweep.rs`
+//! removes them later.
 
 mod asked;
 mod carried;

@@ -249,9 +249,9 @@ fn named(word: &str) -> Option<(&str, Option<String>)> {
     Some((name, (!rest.is_empty()).then(|| value.to_owned())))
 }
 
-/// Splits as .NET does, which GitHub's runner leaves it to: blanks separate, double quotes keep
-/// them, and a backslash means something before a double quote alone. There new lines are part of
-/// a word; here only where they are `kept`.
+/// Splits by the rules of .NET (checked with 3.1.23), which GitHub's runner uses instead of a
+/// shell's. Blanks separate words, double quotes keep them together, and a backslash is special
+/// only before a double quote. In .NET a newline is part of a word; here only if `kept` is set.
 pub(crate) fn split(line: &str, kept: bool) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
     let mut letters = line.chars().peekable();

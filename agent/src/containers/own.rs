@@ -1,6 +1,19 @@
-//! An engine that one job has to itself, for agents whose jobs may not do with the machine what they
-//! like. It runs as the job's user, under a supervisor of its own, and is started when the job first
-//! speaks to it; at the job's end all is killed and thrown away. So nothing has to be refused to it.
+//! A private container engine for each job, for agents that several tenants share.
+//!
+//! The engine is Podman, running as the job's user under a separate supervisor. It starts when the
+//! job first connects. At the job's end, its processes are killed and its files are deleted.
+//!
+//! # Design
+//!
+//! - No request is filtered, because a process that escapes a container has only the permissions of
+//!   the job's steps. A shared engine behind a request filter would not be safe, because the agent
+//!   would have to trust image metadata and act on the machine for the job.
+//! - The job can replace the process that listens on the socket, so `client.rs` bounds all
+//!   responses.
+//! - The cost is that every job pulls its images again.
+//! - Workflows expect Docker, so the agent makes up for Podman's differences: health checks
+//!   (`podman_checks.rs`), containers that run as `$(id -u)` (`runtime.sh`), plain HTTP registries
+//!   on localhost, and the path of the machine's Docker socket.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, Permissions};

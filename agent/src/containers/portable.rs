@@ -1,5 +1,9 @@
-//! Programs of this machine in containers of any image: they bring the loader and the libraries
-//! that they have here.
+//! Makes this machine's programs, such as `stead` and node, run in any container image, even one
+//! without a C library.
+//!
+//! Each program is copied with its dynamic loader and libraries, and the copy is patched to find
+//! them. Starting an unpatched program through the loader would not work, because node would take
+//! the loader for its own executable.
 
 use std::ffi::CString;
 use std::fs::{self, Permissions};

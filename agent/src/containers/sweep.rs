@@ -1,5 +1,7 @@
-//! What agents left in the engine that were killed: networks, mostly, for containers end with who
-//! holds them.
+//! Removes the services and networks that killed agents left in the container engine.
+//!
+//! An agent removes the resources of its own data directory's jobs that are no longer running. It
+//! also removes the resources of any data directory on this machine that no agent has locked.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

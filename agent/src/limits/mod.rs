@@ -1,14 +1,20 @@
-//! What a job may use of the machine, and what holds it to that.
+//! Resource limits of jobs, and their enforcement.
 //!
-//! Every slot has a control group where the machine lets the agent make some, of either
-//! version. The slot's supervisor joins it once, and all that it starts is born there: a
-//! step costs nothing more. Before each job the agent writes its limits: memory and CPU
-//! that it asks for; where it asks for none, the slot's share of the memory, and the whole
-//! machine's CPU, of which slots that compete get equal parts. What the kernel killed for
-//! want of memory is counted by the group, so that an end by it is told from others.
+//! Each slot has a cgroup if the machine lets the agent create one. The agent uses cgroup v2 if it
+//! offers all required controllers, and cgroup v1 otherwise. Without cgroups, a resource limit of
+//! the slot's user bounds the number of processes, and the agent logs once which resources are
+//! unlimited.
 //!
-//! Where there are no groups, processes are bounded by a resource limit of the slot's user,
-//! and the agent says once what is not limited.
+//! # Design
+//!
+//! - The slot's supervisor joins the cgroup once, and its children inherit it. Moving each step
+//!   into the cgroup would cost more than a short step. Steps get a higher OOM score than the
+//!   supervisor, so the kernel kills the supervisor last.
+//! - The agent writes the limits before each job. Requested CPU and memory are upper bounds.
+//! - A job that requests no CPU may use all idle CPU. Competing slots get equal shares.
+//! - A job that requests no memory is limited to the slot's share of the machine. Otherwise one
+//!   job's memory use could get another job killed.
+//! - The cgroup's OOM counter distinguishes an out-of-memory kill from other failures.
 
 mod groups;
 

@@ -14,7 +14,8 @@ use crate::globs::{check, literal, parts_of};
 /// many more ways than files.
 const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
 
-/// Those that exist, none within another.
+/// Returns the chosen paths that exist, without those inside another chosen path. For `dir/**`,
+/// `@actions/cache` 6.3.0 lists both, so tar archives a file once per directory above it.
 pub(super) fn chosen(
     lines: &[String],
     workspace: &Path,

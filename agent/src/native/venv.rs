@@ -1,8 +1,12 @@
-//! A virtual environment of Python names the folders of the job that made it. Restored by a job that has others, it would not
-//! start, or import what lies in another job's workspace.
+//! Relocates Python virtual environments that are restored from a cache.
 //!
-//! So an archive begins with its job's folders, unless they are the constant ones: in a frame that other readers skip
-//! (RFC 8878, 3.1.2), as a JSON list of pairs, the job's own path and the constant one.
+//! A virtual environment contains the paths of the job that created it. In a job with other paths,
+//! it would fail to start or import from another job's workspace. A cache version per slot would
+//! not work, because jobs could no longer pass files to each other.
+//!
+//! An archive therefore begins with its job's directories, unless those are the constant paths.
+//! They are in a zstd skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame
+//! holds a JSON list of pairs: the job's own path and the constant path.
 
 use std::fs;
 use std::io::{self, Cursor, Read};

@@ -1,5 +1,8 @@
-//! Artifacts for clients of GitHub's: what they upload and fetch are archives, what the farm keeps are
-//! trees, so that `upload-artifact` here and there see the same ones.
+//! The artifact API for GitHub's clients.
+//!
+//! Clients upload and download zip archives. The farm stores trees, so third-party actions and the
+//! built-in artifact actions see the same artifacts. A download is packed again, so the API reports
+//! no archive digest. A deleted artifact stays as an artifact without files, which listings omit.
 
 use std::sync::Arc;
 

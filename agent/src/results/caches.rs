@@ -1,4 +1,7 @@
-//! Caches as both protocols have them.
+//! Cache operations that both versions of GitHub's cache protocol share.
+//!
+//! If another job saves the same key during an upload, the upload still reports success. A later
+//! restore finds an entry either way, and some clients would fail the build on an error.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,12 @@
-//! Steps in the background: they run beside those that follow. What such a step tells its job, and
-//! whether it failed, counts once it was waited for, in the order of the waits, as on GitHub. One that is
-//! skipped, or whose `env` or `if` has no value, never gets there, and counts at once.
+//! Background steps, which run concurrently with the steps that follow them.
+//!
+//! As on GitHub, a background step's effects and failure apply when the job waits for the step, in
+//! the order of the waits. Until then they stay in a separate copy of the job's state. A step that
+//! is skipped, or whose `env` or `if` cannot be evaluated, never starts and takes effect at once.
+//!
+//! Concurrent steps are never cached, because one step may write the files that another reads. The
+//! writer of such a file is unknown, so a later cached step hits only if each file was written
+//! while the same steps were running as before.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -1,4 +1,8 @@
-//! Actions that are images: each of their stages is a container of its own, beside the job's.
+//! Docker actions. Each stage of such an action runs in its own container, beside the job's
+//! containers.
+//!
+//! An action's image is built with `docker build` or `podman build`, because the engine's build API
+//! supports neither BuildKit nor `.dockerignore`.
 
 use std::io::Read as _;
 use std::path::Path;

@@ -318,7 +318,7 @@ fn from_dotnet(pattern: &str) -> String {
     plain
 }
 
-/// The line without colours.
+/// The line without color codes. GitHub's runner 2.324.0 fails to strip them before matching.
 fn plain(line: &str) -> String {
     let mut plain = String::with_capacity(line.len());
     let mut rest = line.trim_end_matches(['\r', '\n']);

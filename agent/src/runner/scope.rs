@@ -1,5 +1,7 @@
-//! What the steps of one list know of each other: those of the job, or those of an action that
-//! is made of steps.
+//! The state that a list of steps shares. The list belongs to a job or to a composite action.
+//!
+//! A composite action's steps are an ordinary list in a scope of their own, so `turn.rs` runs all
+//! steps in the same way.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

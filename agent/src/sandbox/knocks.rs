@@ -1,5 +1,9 @@
-//! At which ports of a sandbox's own network somebody asked in vain. The kernel counts how often, but not where: and who
-//! waits for a server of its own asks in vain, too, as does who tries `::1` before `127.0.0.1`.
+//! Records the ports at which connections were refused in a sandbox's own network, by capturing the
+//! replies to SYN packets. The kernel counts refusals, but not per port.
+//!
+//! A refusal alone proves nothing: steps poll their own servers, try `::1` before `127.0.0.1`, and
+//! test clients against closed ports. A port counts only if it never accepted a connection inside
+//! the sandbox and has a listener outside.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};

@@ -1,4 +1,8 @@
-//! What a command leaves running when it ends, as process 1 of its sandbox sees it.
+//! The processes that a command leaves running, as seen by process 1 of its sandbox.
+//!
+//! All of them are killed with the sandbox. An idle server counts as finished. If any other process
+//! still runs after five seconds, the result is not stored and the step runs again without the
+//! cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

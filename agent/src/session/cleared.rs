@@ -1,4 +1,14 @@
-//! A job's place is made ready for the next one.
+//! Prepares a slot for the next job.
+//!
+//! Between short jobs, a slot waits for as few other threads and processes as possible, because
+//! each of them may have to wait for a CPU core behind another slot's step:
+//!
+//! - The next job starts before a successful job is reported. Logs are therefore kept outside the
+//!   slot's directory.
+//! - The supervisor receives the lease deadline together with the job's first command.
+//! - The agent does not wait for a list of leftover processes if the supervisor already reported
+//!   none.
+//! - Directories that need no cleanup are checked on the current thread.
 
 use std::io;
 

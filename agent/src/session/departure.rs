@@ -1,10 +1,22 @@
-//! How an agent becomes empty: because its machine is taken away, or because somebody
-//! wants it so.
+//! Empties an agent that is preempted, shut down or drained.
 //!
-//! What was not started goes back in one call, and first: it can run elsewhere at once.
-//! What runs may end by itself until the reserve before the end of the window begins;
-//! then it is stopped (TERM, 3 s, KILL) and given back, each as soon as its processes are
-//! gone; but a job whose conclusion stood by then is reported. The session goes on meanwhile, so that no lease ends before.
+//! The agent first returns all unstarted jobs in one call, so that they can run elsewhere at once.
+//! Running jobs may continue until shortly before the deadline. They are then stopped (SIGTERM, and
+//! SIGKILL after 3 s), and each is returned as soon as its processes are gone. The session stays
+//! open meanwhile, so that no lease expires early.
+//!
+//! # Jobs that are reported instead of returned
+//!
+//! A job whose conclusion was already decided (`JobEnd::is_settled`) is reported, even if its
+//! cleanup was cut short. Another attempt could deploy twice or hide a failure. The conclusion is
+//! decided once all steps and post steps have run, a step has failed by its own fault, or the job
+//! has timed out. A failure does not decide the conclusion in these cases:
+//!
+//! - The failure followed the preemption notice, which may have caused it.
+//! - The job has an environment, so the next attempt may have to roll back a rollout.
+//! - The job has `continue-on-error`, so the run would continue without the job's outputs.
+//!
+//! `report.rs` bounds the time for such a report. After that time, the job is returned anyway.
 
 use std::time::Duration;
 

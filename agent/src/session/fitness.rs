@@ -1,4 +1,9 @@
-//! Whether this machine can run a job at all. One that cannot fails each at once, and would be given the whole queue.
+//! Checks whether this machine can run jobs at all. A broken agent would fail each job at once, and
+//! so would be offered the whole queue.
+//!
+//! An agent without node or bash only announces that with a label, and placement prefers other
+//! agents. Excluding the agent would block jobs that need neither program. Failing and retrying
+//! elsewhere would repeat a job's earlier steps in every attempt on a farm that has no node at all.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -1,7 +1,12 @@
-//! Jobs whose steps name a port of this machine take turns at it.
+//! Makes jobs take turns if their steps name the same port of this machine.
 //!
-//! They share the loopback. Of two that say `npm start & curl localhost:3000`, the second one's server ends with an error
-//! that nobody sees, and the job passes against the server of the first.
+//! Jobs share the loopback interface. If two jobs run `npm start & curl localhost:3000`, the second
+//! server fails unnoticed, and the second job passes against the first job's server.
+//!
+//! A network namespace per job would avoid this, but outbound access from it requires root or a
+//! program such as `pasta`, which most machines lack. The agent's services and the machine's
+//! container engine also use the shared loopback interface. A server on a port that no step names
+//! therefore causes only a warning.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

@@ -1,4 +1,13 @@
-//! How an attempt's end is told: its result stored, its lease given back or ended.
+//! Reports the end of an attempt: stores its result, and completes or returns its lease.
+//!
+//! # Design
+//!
+//! - While the coordinators cannot accept a result, the agent keeps retrying, because returning the
+//!   job could repeat its deployments. A log waits only a minute for a full store, because it may
+//!   never fit.
+//! - Results and logs are uploaded without a local copy, so a job can finish on a full disk.
+//! - Short logs are uploaded concurrently with the result, and never as a pack. Packs are not
+//!   merged, and a new coordinator reads the index of every pack.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,9 +1,14 @@
-//! Room on the agent's disk.
+//! Monitors free space on the agent's disk.
 //!
-//! An agent without room takes no jobs, and says why. What its own store keeps goes first; the
-//! rest is some job's. A job that fails meanwhile is told so if its own files are the reason, and
-//! is tried elsewhere if they are not. One that keeps a full disk while others run beside it, or
-//! wait, is ended.
+//! When the disk is nearly full, the agent first empties its own store. If that is not enough, the
+//! agent declines jobs and reports the reason. The agent of `stead run` keeps accepting jobs,
+//! because no other agent could run them.
+//!
+//! The agent records when the disk was full and which job filled it. That job is the largest user
+//! of the exhausted resource (bytes or inodes), provided that removing its files would free enough.
+//! If that job fails, its message names the full disk. Other jobs that failed in a step during that
+//! time are retried. A job that keeps the disk full is stopped if other jobs are running or
+//! waiting.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,4 +1,15 @@
-//! The process that runs, what it started, and how both are stopped.
+//! A running step process and its descendants, and how they are stopped.
+//!
+//! # Design
+//!
+//! - SIGINT goes to the whole process group, as with Ctrl-C. GitHub's runner signals only the
+//!   step's process, but a shell does not forward the signal, so its children could not clean up.
+//!   Task 3.55.0 does not forward it either.
+//! - A shell continues after a command that caught SIGINT, so `process.rs` adds a `trap` that ends
+//!   the step's script. Scripts that this script starts have no such trap.
+//! - Concurrent steps share one supervisor, because separate supervisors would give them different
+//!   mounts and shared memory. The supervisor attributes a process to a step by its ancestors, or
+//!   by its process group once those have exited.
 
 use std::io::PipeReader;
 

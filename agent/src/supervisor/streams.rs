@@ -1,7 +1,11 @@
-//! In which order the two streams of a process are read.
+//! The order in which a process's stdout and stderr are read.
 //!
-//! What one of them shows may just have been masked through the other, also between two reads. So a stream that had
-//! something is followed by the other one, until one has nothing; and a process by all that run beside it.
+//! A step has two pipes, as on GitHub. If both have data, stdout comes first. A single pipe would
+//! preserve the order, but a line on stderr could then split a workflow command or a secret.
+//!
+//! Output on one stream may contain a value that the other stream has just masked, even between two
+//! reads. The supervisor therefore alternates between the streams until one is empty. It also reads
+//! all concurrent processes before it releases a process's output.
 
 use std::io::PipeReader;
 

@@ -1,7 +1,8 @@
-//! The processes below this one, and signals to all of them.
+//! Finds and signals all descendants of this process.
 //!
-//! The supervisor is the sub-reaper of what it starts, so a process whose parent
-//! has ended becomes its child and is still found here.
+//! The supervisor is a child subreaper, so it adopts orphaned processes and always sees a job's
+//! whole tree. It therefore freezes a job by sending SIGSTOP to every process. A freezer cgroup is
+//! not used, because entering it for each step would cost more than a short step.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,14 @@
-//! Actions that others wrote: where they are, how their files get here, and what runs them.
+//! Third-party actions: locating them, fetching their files, and finding the node that runs them.
+//!
+//! # Design
+//!
+//! - The agent fetches one commit into a scratch repository with the `git` program. The files
+//!   become a tree in the CAS, and each job gets a copy.
+//! - The coordinator never runs Git. It only records the commit that the run's first job resolved
+//!   (`pins.rs`), so all jobs and attempts use that commit even if the tag moves.
+//! - If an action's server is unreachable, `stead run` warns and uses the commit that the tag last
+//!   resolved to. An agent of a farm does not, because its warnings go unread and the tag may have
+//!   moved for a good reason.
 
 mod git;
 mod node;

@@ -1,4 +1,17 @@
-//! The files that a job's steps and the agent share: scripts, the event, GITHUB_ENV and its like.
+//! The files that a job's steps share with the agent: scripts, the event payload, and command files
+//! such as `GITHUB_ENV`.
+//!
+//! # Design
+//!
+//! - Steps may remove or replace command files. If steps run as a separate user, those files are
+//!   therefore in a subdirectory that this user owns. In that subdirectory, the agent follows no
+//!   symlink and removes no tree while the job runs. Scripts, the event payload and sockets stay in
+//!   the agent's directory above it.
+//! - Command files have new names in every step. The previous step's empty files are renamed and
+//!   reused only if no process of the job is left. They are never reused if steps run as a separate
+//!   user or see the machine's own paths, because another process could then have them open.
+//! - A script reuses the previous script's file only if no process is left, because a shell reads
+//!   its script while it runs.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};

@@ -1,4 +1,8 @@
-//! What of the machine one step sees: one list, which the sandbox shows and the key covers.
+//! The single list of the machine's files that a step sees. The sandbox mounts the list and the key
+//! covers its content. The package database is no substitute, because it misses modified files.
+//!
+//! A Nix or Guix store is large and changes with every profile, so it is listed only if
+//! `cache.tools` names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

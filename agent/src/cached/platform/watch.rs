@@ -1,9 +1,9 @@
-//! Hears from the kernel whether anything changed below the folders that were looked at, so
-//! that they need not be walked again for every step.
+//! Watches tool directories with inotify, so that they need not be walked for every step.
 //!
-//! It does not hear of what is written through a memory map or another name of the file, nor
-//! of changes on another machine's disk: so nobody believes its silence for long. Nor does it
-//! hear of links on the way to a folder: so those are followed anew each time.
+//! inotify misses writes through a memory map or another hard link, and changes on network file
+//! systems, so its silence is trusted only briefly. In that time, a tool changed through a new hard
+//! link can produce a result under the old key. A walk after every miss would be too slow. inotify
+//! also misses changes to symlinks on the way to a directory, so those are resolved every time.
 
 use std::path::Path;
 use std::time::Duration;

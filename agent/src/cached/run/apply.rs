@@ -1,4 +1,5 @@
-//! Puts what a step made into its job's workspace.
+//! Applies a step's result to the job's workspace. Files that the step did not change are neither
+//! removed nor rewritten, because a server of the job may be using them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

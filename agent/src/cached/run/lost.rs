@@ -1,4 +1,7 @@
-//! Why a step is better run outside of a sandbox, seen by how it went in one.
+//! Decides from a sandboxed execution whether the step must run without the cache.
+//!
+//! No list covers everything that a sandbox lacks, so the decision uses observed attempts, such as
+//! access to the network or to a hidden file. Any other failure is the step's own.
 
 use nix::unistd::geteuid;
 use steading_cas::tree::Entry;

@@ -73,7 +73,7 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
     let key = text(&envelope["signatures"][0]["keyid"]);
     let mark = digest_of(format!("{key} {}", text(&envelope["payload"])).as_bytes());
     let hint = BASE64_STANDARD.encode(hex::decode(key).unwrap_or_default());
-    // With a `keyid` that is not its own name for the key, cosign 3 does not try the signature.
+    // cosign 3.0.4 skips a signature whose `keyid` differs from cosign's own name for the key.
     let mut nameless = envelope.clone();
     nameless["signatures"] = json!([{"sig": envelope["signatures"][0]["sig"]}]);
     let bundle = json!({"mediaType": BUNDLE, "verificationMaterial": {"publicKey": {"hint": hint}}, "dsseEnvelope": nameless});

@@ -1,7 +1,18 @@
-//! `actions/checkout`: puts the run's source tree into the workspace, with a `.git` of its own.
+//! `actions/checkout`: writes the run's source tree and a `.git` directory into the workspace.
 //!
-//! What the run has brought along needs no git here. All else is git's work, which runs as a
-//! step's processes do: never as the agent, in a folder that a job can write to.
+//! # Design
+//!
+//! - The agent writes the source that came with the run, without running Git.
+//! - Git fetches anything else, as a process of the job and with the step's token. The agent never
+//!   runs Git itself in a directory that a job can write to, because Git's configuration can name
+//!   programs to run.
+//! - A job in a container uses the machine's Git, because many images have none. The container's
+//!   Git is used only if the machine's cannot work for the image's user.
+//! - A checkout of the run's own branch gets the run's commit, whereas GitHub fetches the branch's
+//!   newest commit. With a fetch, provenance could name a commit that was not built, and
+//!   `stead run` would ignore unpushed changes.
+//! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. simple-git 3.36.0,
+//!   which actions use, refuses to run if an action passes it an environment with those variables.
 
 mod git;
 mod inputs;

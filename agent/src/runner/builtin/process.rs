@@ -1,4 +1,7 @@
-//! Processes of built-in actions that deploy. They are the job's: its user, its network, its logins, its container.
+//! Runs the processes of built-in deployment actions.
+//!
+//! Calls to registries and platforms are processes of the job, so they use its user, network,
+//! logins and container. They are also frozen with the job when its lease is not renewed.
 
 use std::time::Duration;
 

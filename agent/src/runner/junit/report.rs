@@ -159,7 +159,8 @@ struct Case {
     /// Of the elements that are open.
     depth: usize,
     is_skipped: bool,
-    /// Unless it has failed: `findings/vitest-junit-passes-what-bail-left-out.sh`.
+    /// The test did not run, unless it failed. Vitest 5.1.2 reports the tests that `--bail` left
+    /// out as passes, and only `time="0"` identifies them.
     is_left_out: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,
@@ -241,7 +242,7 @@ impl Case {
         if self.is_skipped && !((self.has_run || self.may_go_on) && self.test.failed) {
             return None;
         }
-        // Without a name pytest tells of the test in which it was interrupted.
+        // pytest 9.2.0 reports an interrupted test as a passing case without a name.
         if (self.is_left_out || self.test.name.is_empty()) && !self.test.failed {
             return None;
         }
@@ -265,7 +266,7 @@ impl Case {
     }
 }
 
-/// Node escapes `"` twice, and so a secret would not be known.
+/// The JUnit reporter of Node.js 24.19.0 escapes `"` twice, which would hide a secret from masking.
 fn attribute(tag: &BytesStart<'_>, name: &str) -> String {
     let found = tag.try_get_attribute(name).ok().flatten();
     found.map(|it| unescaped(&it.value).replace("&quot;", "\"")).unwrap_or_default()

@@ -55,7 +55,8 @@ struct Args {
     image: Option<String>,
     dockerfile: Option<PathBuf>,
     entry_point: Option<String>,
-    /// A command line that was cut at its blanks.
+    /// GitHub's runner 2.324.0 splits the command line at every blank and leaves the quotes in, so
+    /// the words must be joined and split again.
     entry_point_args: Vec<String>,
     working_directory: Option<PathBuf>,
     create_options: Option<String>,

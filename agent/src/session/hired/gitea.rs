@@ -1,7 +1,8 @@
-//! The own runners of Gitea and Forgejo, unmodified, for one job on the machine.
+//! Runs the unmodified runner of Gitea or Forgejo on this machine, for one job.
 //!
-//! They are never told to end, only killed: Gitea's reports a job that it broke off as a success (`findings/`). What
-//! the forge has to hear then, the agent says under the runner's name.
+//! The agent only ever stops the runner with SIGKILL, and then reports the outcome to the forge
+//! under the runner's name. After SIGTERM, Gitea's runner (commit 34bfa1915022, with Gitea 1.25.5)
+//! reports the interrupted job as a success.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,8 @@ use crate::runner::JobEnd;
 /// The one file that `stead bridge runner` makes of a program.
 const PROGRAM: &str = "runner";
 
-/// How often the forge is asked whether the job is still wanted: it tells no runner of one job of a cancel.
+/// How often the agent asks the forge whether the job was cancelled. Gitea 1.25.5 deletes an
+/// ephemeral runner on cancellation instead of notifying it.
 const ASK: Duration = Duration::from_secs(3);
 
 /// How long it is tried to tell the forge of a runner that was killed.

@@ -1,5 +1,14 @@
-//! The import: the job that brings an event's commit from its forge into the CAS, as `stead submit` does with
-//! a person's folder. No hook, submodule, filter or step of the repository runs.
+//! The source fetch job, which brings an event's commit from the forge into the CAS. No hook,
+//! submodule, filter or step of the repository runs.
+//!
+//! # Design
+//!
+//! - The job checks the commit out and takes the same snapshot as `stead submit`, so both produce
+//!   the same cache keys. The checkout runs as the slot's user, after a check of the tree's size.
+//! - Commits from forks are also fetched on ordinary agents, because agents for untrusted runs must
+//!   never see the forge's token.
+//! - Every job makes a fresh shallow fetch, over HTTP(S) only. A later job in the same slot could
+//!   modify a repository that was kept.
 
 mod git;
 mod workflows;

@@ -80,7 +80,8 @@ pub(super) async fn run(
         (git.is_contained, git.env) = (true, env);
     }
     let includes = token::keep(state, checkout)?;
-    // Meanwhile it is in the environment alone: git-lfs would send both.
+    // Meanwhile the token is only in the environment. git-lfs 3.7.1 ignores the empty
+    // `http.extraHeader` that resets earlier values, and would send both headers.
     token::write(state, checkout, "")?;
     ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);

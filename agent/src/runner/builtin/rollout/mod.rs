@@ -1,11 +1,21 @@
-//! `steading/rollout`: observe, then shift and check step by step, watch; in doubt, back.
+//! `steading/rollout`: observes the deployed release, shifts traffic in steps with checks, and then
+//! watches the new release. When in doubt, it rolls back.
 //!
-//! A phase is written down under the lease before it is done, and the next attempt does the last one again: `shift`
-//! sets all weights, so it may run twice. A return alone does not wait for that.
+//! Each phase is recorded under the lease before it is executed, and the next attempt repeats the
+//! last recorded phase. `shift` sets all weights, so it can safely run twice. Only an automatic
+//! rollback starts without waiting for its record.
 //!
-//! *Agent lost, or leaving*: nothing is shifted any more, the next attempt goes on. *Leader lost*: the word is said
-//! again. *No majority*: the job's processes freeze, and no phase begins; checks count probes, not time, so what
-//! thaws has not passed them asleep. *A call that is still under way* has a lower NUMBER than the next attempt's.
+//! # Failures
+//!
+//! - If the agent is lost or shuts down, it shifts no more traffic, and the next attempt continues.
+//! - If the leader is lost, the agent sends the phase again.
+//! - If the cluster loses its quorum, the job's processes are frozen and no phase begins. Checks
+//!   count probes instead of time, so a job cannot pass a check while frozen.
+//! - A platform call that is still in flight has a lower `NUMBER` than the next attempt's calls.
+//! - If the job finishes in the middle of the rollout, the rollout is stuck, because the farm does
+//!   not know which release serves traffic.
+//! - Each try of a rollback has the same timeout as a shift, because a slow platform is slow in
+//!   both directions.
 
 mod plan;
 mod told;
