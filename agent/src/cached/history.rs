@@ -256,7 +256,7 @@ pub(crate) fn in_any_run(
 
 /// Returns the time unchanged, unless it is a time of this job truncated to whole seconds, as
 /// `file(COPY)` and `install()` of CMake 4.1.2 produce. Such a time may fall before or after the
-/// job's start by chance, so it becomes the last instant before the start. `until_ns` is the start
+/// job's start by chance, so it becomes the last whole second before that. `until_ns` is the start
 /// of the step that wrote the file; later times are that step's own.
 pub(super) fn without_second(time_ns: i64, begun_ns: i64, until_ns: i64) -> i64 {
     let last_ns = (begun_ns - 1).div_euclid(SECOND_NS) * SECOND_NS;
