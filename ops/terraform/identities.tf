@@ -1,4 +1,8 @@
-# Machines may log and pull. Coordinators may use their two buckets. Agents, and so jobs, may do nothing.
+# Nodes may write logs and pull images. Coordinators may use their two buckets. Agents, and
+# therefore jobs, have no permissions.
+#
+# The buckets grant access directly to the coordinators' Kubernetes service account, with no Google
+# service account in between.
 
 locals {
   workload_pool = "${var.project}.svc.id.goog"

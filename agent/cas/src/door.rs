@@ -1,9 +1,21 @@
-//! The door: one port on loopback where build tools find a cache, each in its own protocol and unpatched. Behind it are
-//! this machine's store and the farm.
+//! The cache proxy: one loopback port at which unmodified build tools find a remote cache, each in
+//! its own protocol. The proxy is backed by this machine's store and by the farm.
 //!
-//! HTTP/1.1 is for [`keyed`] entries, HTTP/2 for the cache of the Remote Execution API and Remote Asset. A token opens
-//! it: as `Authorization` there, as the instance name here, which every client can say. Where entries go is fixed when
-//! the door is made; each tool has a scope of its own below that.
+//! HTTP/1.1 serves the key-value caches of the `keyed` module. HTTP/2 serves the cache services of
+//! the Remote Execution API (REAPI) and the Remote Asset API.
+//!
+//! # Design
+//!
+//! Every request needs a token. HTTP/1.1 clients send it as `Authorization`. REAPI clients send it
+//! as the instance name, because every client can set that.
+//!
+//! Each job gets its own proxy, with its own port and token, instead of sharing one per machine.
+//! The scope that a job may write is therefore fixed when the proxy starts, and the job's access
+//! ends with the proxy. Each tool has its own scope below the job's.
+//!
+//! Under `stead run`, the proxy syncs blobs to disk, because artifacts may share them. It does not
+//! sync action cache entries. An entry that a power failure tears fails its checksum and counts as
+//! a miss.
 
 mod corked;
 mod keyed;

@@ -1,10 +1,12 @@
-//! What a coordinator serves: its own store and, behind it, the origin that it shares
-//! with the others. Without one the store is the origin.
+//! The tiered store that a coordinator serves: its local store in front of the object store
+//! (`origin`) that all coordinators share.
 //!
-//! With an origin the store is a copy, bounded, and may lose anything; what is
-//! acknowledged is in the origin.
+//! With an object store, the local store is a bounded cache that may lose any blob, so it is not
+//! synced to disk. A write is acknowledged only when it is durable in the object store. Without an
+//! object store, the local store holds the only copy and is synced.
 //!
-//! A door serves the same over its machine's store, with the farm behind it: see [`upstream`].
+//! The cache proxy uses the same type, with the machine's store in front of the farm. See the
+//! `upstream` module.
 
 mod copy;
 mod entries;

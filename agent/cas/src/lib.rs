@@ -1,5 +1,20 @@
-//! The content-addressed layer cache: the local store, trees, source snapshots, and
-//! both ends of the Remote Execution API's cache services.
+//! The content-addressed store (CAS): the local store, Merkle trees, source snapshots, and the
+//! client and server for the cache services of the Remote Execution API (REAPI).
+//!
+//! # Design
+//!
+//! Each project has its own namespace of blobs and results, called a space (`cas/@7/...` for
+//! project 7). A space is only a handle on the one store, index and size limit (`Store::of`,
+//! `Front::of`, `Blobs::of`), so a new project costs nothing to set up. The coordinator's cache
+//! services get their space only from `coordinator/src/access/cache.rs`, which maps instance names
+//! to spaces.
+//!
+//! The space `@0` keeps the exact layout that farms had before projects existed. No space is shared
+//! between projects, so each project fetches its own copy of a third-party action.
+//!
+//! Three features are not implemented: placing a job on the agent that already has its inputs,
+//! pulling images through the OCI protocol, and sharing one very large file between agents that are
+//! all still downloading it.
 
 mod actions;
 mod batches;

@@ -1,5 +1,16 @@
-//! The client's end of the cache services: blobs of a coordinator, or of anyone who
-//! speaks the Remote Execution API.
+//! The client for the cache services of a coordinator, or of any other server that implements the
+//! Remote Execution API.
+//!
+//! # Retries
+//!
+//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers. The
+//! retry is here so that no caller can forget to handle an election, and so that a short absence of
+//! the coordinator does not make a cached step execute twice. A cache proxy does not use these
+//! retries, because the build tool has its own timeout.
+//!
+//! Such a client does not retry if the server reports that its object store is full or read-only
+//! (`OUT_OF_ORDER`), because a cached step can go on without the cache. A caller that cannot do
+//! without the blobs uses `Blobs::insisting`, which retries for a minute in both cases.
 
 mod batch;
 mod fetch;

@@ -1,8 +1,12 @@
-//! What an agent is told of a job, and what it tells back: JSON documents in the
-//! CAS, written by the planner and read by the agent (and the other way round).
+//! The job specification, which the planner writes and an agent reads. The agent returns a result
+//! (see `result.rs`).
 //!
-//! Additive: a reader ignores members that it does not know, and every member
-//! that a later version adds has a default.
+//! Both are JSON documents in the CAS and not protobuf messages, because the planner and the agent
+//! share the Rust types. The coordinator passes a specification on without reading it, except in a
+//! run with secrets. There the specification determines which secrets the agent receives.
+//!
+//! The format is additive: a reader ignores unknown fields, and every field that a later version
+//! adds has a default.
 
 use std::collections::{BTreeMap, BTreeSet};
 

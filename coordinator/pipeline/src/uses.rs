@@ -1,4 +1,8 @@
-//! What a step's `uses:` names.
+//! The parser for a step's `uses:` value.
+//!
+//! A job specification stores `uses:` as text, and each reader parses an `ActionReference` from the
+//! text with this one parser. A specification is therefore the same for agents of different
+//! versions.
 
 use std::collections::BTreeMap;
 use std::fmt;

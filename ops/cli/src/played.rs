@@ -1,5 +1,14 @@
-//! The event that a run plays: its payload in GitHub's shape, and whether it would start the
-//! pipeline there.
+//! Synthetic events: chooses the event for a run, builds a payload in GitHub's format, and checks
+//! whether the event would trigger the workflow on GitHub.
+//!
+//! # Design
+//!
+//! A synthetic pull request has the number 0 in its ref and no number in its payload. With the ref
+//! of the branch, it would run jobs that deploy. With any other number, an action that has a token
+//! could write to a real pull request.
+//!
+//! If a workflow does not run on `push`, `stead run` simulates another event from `on:`. `stead
+//! submit` does not, because the event affects the run's trust level.
 
 pub mod partial;
 

@@ -1,13 +1,14 @@
-//! The one binary encoding of log entries, rows and snapshots.
+//! The binary encoding of Raft log entries, rows and snapshots.
 //!
-//! Canonical: equal values have equal bytes, so that replicas can compare
-//! hashes. Additive: a record is prefixed by its length, a reader skips what a
-//! later version appended, and a field that is missing takes its
-//! [`Decode::missing`] value, or is an error where it has none. Bounded: a length is
-//! checked against what is left before anything is allocated.
+//! - Canonical: equal values have equal bytes, so replicas can compare hashes. Protobuf is not used
+//!   because it does not guarantee this.
+//! - Additive: a record is prefixed by its length, and a reader skips the fields that a later
+//!   version appended. A missing field takes its `Decode::missing` value, or is an error if it has
+//!   none.
+//! - Bounded: a length is checked against the remaining input before anything is allocated.
 //!
-//! Integers are LEB128 in the shortest form (a longer one is refused); strings
-//! and lists are a length and their items; an enum is its number.
+//! Integers are LEB128 in the shortest form, and a longer form is rejected. A string or a list is a
+//! length followed by the items. An enum is its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -60,7 +60,9 @@ impl ForgeError {
         }
     }
 
-    /// Whether a runner of `runner.v1` is no more, as after its task. Gitea says so with status 500.
+    /// Whether the forge has deleted this `runner.v1` runner. Gitea 1.25.5 deletes an ephemeral
+    /// runner when its task ends or is cancelled, and then answers with status 500 and
+    /// "unregistered runner".
     pub fn is_gone(&self) -> bool {
         self.status() == Some(401) || self.says("unregistered runner")
     }

@@ -1,15 +1,29 @@
-//! Whose certificates are believed.
+//! Decides which certificates are trusted.
 //!
-//! Every CA of the bundle is an anchor. A server believes what one of them signed itself: a CA
-//! that left the bundle is out at once, though another signed it long ago.
-//! A client also follows a chain, so that it still finds the farm when all the replicas
-//! that it knew were replaced; what it must not follow is told by `retired.pem`.
+//! Every CA in the bundle is a trust anchor, regardless of who signed that CA. Verification does
+//! not continue to the root of the founding coordinator, because that coordinator may leave.
 //!
-//! A coordinator believes two things more. A coordinator below CAs that this cluster made after all that
-//! it knows: it was away, and could hear of them only from one of these. Not below an older CA, which was
-//! retired and forgotten, nor below whatever else an operator's CA has signed.
-//! And a retired CA's certificate whose time is over, which is good for
-//! nothing but to ask for a new one, by a key that the farm knows.
+//! A server accepts only certificates that an anchor signed directly. A CA that is removed from the
+//! bundle therefore loses trust at once, even if another CA once signed it.
+//!
+//! A client also follows certificate chains, so that it can still reach the farm after all the
+//! coordinators that it knew were replaced. It never follows a CA that is listed in `retired.pem`.
+//!
+//! # Exceptions on coordinators
+//!
+//! A coordinator accepts another coordinator whose chain leads through CAs that this cluster
+//! created after all the CAs that it knows. Learning of CAs only from the Raft log would not work:
+//! a coordinator that was offline while another joined may have to get the log from the new
+//! coordinator, and may be needed for a quorum.
+//!
+//! - Older CAs are not followed. They may be retired and forgotten, because the list of retired CAs
+//!   is bounded.
+//! - CAs with other names are not followed, because an operator's CA may have signed them.
+//! - Until it has caught up, the coordinator also accepts a coordinator that joined and was denied
+//!   while it was offline. The same applies to a coordinator that it already knew.
+//!
+//! A coordinator also accepts an expired certificate from a retired CA. Such a certificate can only
+//! be used to request a new one, for a key that the farm knows.
 
 use std::sync::Arc;
 use std::time::Duration;

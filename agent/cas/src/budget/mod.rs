@@ -1,13 +1,30 @@
-//! The memory that calls may take of a server, so that a fleet which sends or fetches at once does not end it.
+//! A memory budget for gRPC calls, so that a fleet that uploads or downloads all at once cannot
+//! exhaust a server's memory.
 //!
-//! A call is weighed before its bytes are there: a request by the length in front of each message, an answer by the
-//! sizes of the blobs that it will have. It keeps its greatest weight, as buffers do, until its last byte is sent.
-//! Blobs share one budget. A quarter is kept for those who hold nothing; of the rest nobody takes more than stays free
-//! (dynamic thresholds: Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). All else has a bound for each caller.
+//! # Design
 //!
-//! *No room*: UNAVAILABLE that [`is_busy`], and our clients ask again. A request does not wait here, for it would fill its
-//! connection's window, which those need that were let in. *Older and other clients* try again as after any UNAVAILABLE.
-//! *Cut*: the weight goes with the call. *Who does not read* keeps its part, and no more.
+//! The server weighs a call before it holds the call's bytes. It weighs a request by the length
+//! prefix of each message, and a response by the sizes of the blobs that the response will contain.
+//! Buffers do not shrink, so a call keeps its peak weight until its last byte is sent or the call
+//! is interrupted. A caller that stops reading keeps its share but gets no more.
+//!
+//! All blob transfers share one budget. A quarter of the budget is reserved for callers that hold
+//! nothing yet. Of the rest, no caller may take more than remains free (dynamic thresholds:
+//! Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). Other calls have a limit per caller.
+//!
+//! A request that does not fit is rejected with an `UNAVAILABLE` status that `is_busy` recognizes,
+//! and our clients retry it. Older and third-party clients retry as after any `UNAVAILABLE`.
+//! Queueing the request would not work, because its bytes would wait in the HTTP/2 window of the
+//! connection. That window is memory too, and the calls that were admitted need it.
+//!
+//! # Limits
+//!
+//! The budget applies to calls over TLS. It protects against a fleet's load and against
+//! unauthenticated callers, but an authenticated caller can still use more memory on purpose:
+//!
+//! - List entries are counted only in cache requests. The decoded size of other requests is not
+//!   weighed.
+//! - Trees and zstd windows are not weighed.
 
 mod client;
 mod layer;

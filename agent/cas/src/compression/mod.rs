@@ -1,13 +1,31 @@
-//! Blobs and logs cross a network compressed, message by message, as gRPC's `doc/compression.md` has it.
+//! Per-message zstd compression of the blobs and logs that travel to and from coordinators over
+//! TLS, as specified in gRPC's `doc/compression.md`.
 //!
-//! Each end says `grpc-accept-encoding: zstd`. A server then compresses its answer; a client its next requests.
-//! Who sends leaves that for as long as its line is seen to be fast.
-//! Services and their callers see plain messages, so offsets, bounds and digests are those of the plain bytes.
+//! Both ends send `grpc-accept-encoding: zstd`. The server then compresses its response, and the
+//! client compresses its later requests. Services and their callers see uncompressed messages, so
+//! offsets, limits and digests refer to the uncompressed bytes.
 //!
-//! *An older client* asks for nothing. *An older server* offers nothing; where it has just taken a newer one's place it
-//! refuses before it reads, and the caller is told to try again. *Cut*: half a message is not passed on. *Hostile*: a
-//! message grows by a bounded factor, and the next one not before it is asked for. *The farm's secrets*, which sizes
-//! could betray, travel in none of the calls that are compressed.
+//! # Design
+//!
+//! - A sender skips compression while its link is fast, because compression slows a transfer down
+//!   on a fast link. `proto/src/tls/pace.rs` measures the link.
+//! - REAPI's `compressed-blobs` is not used, because such uploads could not be resumed here.
+//! - tonic's own compression is not used, because it compresses every message, at level 3, on the
+//!   threads that also serve heartbeats.
+//! - Blobs are uncompressed at rest, where they are hard-linked and copied. They are also
+//!   uncompressed between the agents of a zone.
+//! - A log crosses the network twice: live to the leader, and as a blob to any coordinator. Having
+//!   a single way to make data durable is worth those bytes.
+//!
+//! # Compatibility and security
+//!
+//! - An older client does not request compression, and an older server does not offer it.
+//! - An older server that has just replaced a newer one rejects a compressed request before reading
+//!   it. The caller then gets a retryable error.
+//! - If a stream breaks, the incomplete message is not passed on.
+//! - A hostile message can expand only by a bounded factor, and the next message is not expanded
+//!   until the reader asks for it.
+//! - Compressed sizes can leak secrets, so no compressed call carries the farm's secrets.
 
 mod body;
 #[cfg(test)]

@@ -45,7 +45,8 @@ const HEADER_BYTES_MAX: usize = 1_024;
 /// sccache writes this when it starts, to see whether it may.
 const PROBE: &str = ".sccache_check";
 
-/// WebDAV's word that a folder is there. Without the date sccache never writes, and does not say so.
+/// The WebDAV response for a directory that exists. Without `getlastmodified`, sccache 0.16.0 never
+/// writes to the cache and reports no error.
 const FOLDER: &str = "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>/</D:href><D:propstat><D:prop>\
     <D:resourcetype><D:collection/></D:resourcetype>\
     <D:getlastmodified>Sat, 01 Jan 2000 00:00:00 GMT</D:getlastmodified>\

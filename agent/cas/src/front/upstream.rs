@@ -1,8 +1,16 @@
-//! The farm, as a door has it behind its store. A cache never decides whether a build passes, only whether it is quick.
+//! The farm as the backing store of a cache proxy. The cache may change how fast a build is, but
+//! never whether the build passes.
 //!
-//! What is put is taken at once, and goes to the farm behind the tool's back: blobs before the results that came after
-//! them. What the farm does not take is counted, and lost. What it does not answer in time is a miss, and then it is not
-//! asked for a while.
+//! # Design
+//!
+//! - A write is acknowledged at once and uploaded in the background. Blobs are uploaded before the
+//!   results that were written after them.
+//! - An upload that the farm does not accept is counted and dropped.
+//! - A lookup that the farm does not answer in time is a miss, and the proxy then stops asking the
+//!   farm for a while. The proxy does not wait for an election, because the build tool has its own
+//!   timeout.
+//! - A hit is remembered for ten seconds, as a coordinator remembers a hit from the object store. A
+//!   miss is never remembered.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

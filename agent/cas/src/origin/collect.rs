@@ -1,8 +1,22 @@
-//! The collector: removes results of actions that nobody used for long, and blobs that nothing reaches. How it stays out
-//! of the way of those who put and name blobs meanwhile stands in [`super::condemned`].
+//! The garbage collector. It deletes action results that have not been used for a long time, and
+//! blobs that are unreachable.
 //!
-//! One space after the other: its blobs are listed, what roots and results reach is marked, and they are listed
-//! again. That takes nine bytes of memory for each blob of the largest space.
+//! The collector handles one space at a time. It lists the blobs, marks those that are reachable
+//! from the roots and the results, and lists the blobs again to sweep them.
+//!
+//! # Design
+//!
+//! - Marking is exact, so the collector can also report blobs that are missing. It needs nine bytes
+//!   of memory per blob of the largest space.
+//! - The coordinator computes the roots from its state (`coordinator/src/collector.rs`). Roots are
+//!   not stored as objects. A feature that refers to blobs in a new way must add its roots there,
+//!   or its blobs are deleted.
+//! - The protocol in `origin/condemned.rs` keeps the collector from deleting a blob that a client
+//!   is writing or referring to. Requiring clients to upload condemned blobs again within a time
+//!   window would be weaker: a client would need a copy of a blob to keep it, and clocks would be
+//!   compared.
+//! - `collect/simulation.rs` tests this code in virtual time, because the farm's simulator has no
+//!   blobs.
 
 mod mark;
 #[cfg(test)]

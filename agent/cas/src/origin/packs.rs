@@ -1,14 +1,33 @@
-//! Small blobs in a bucket: those that come together are one object, for a request costs more than their bytes.
+//! Packs of small blobs in a bucket. A request to the bucket costs more than the bytes of a small
+//! blob, so blobs that arrive together are stored as one object.
 //!
-//! 1. A pack is `packs/@7/FUNCTION/ID-COUNT`: its blobs one behind the other, then for each its hash and size
-//!    (32 and 4 bytes), then the BLAKE3 of that index. It never changes.
-//! 2. Which packs count is said by [`news`], and a blob is acknowledged once its pack is said there.
-//! 3. Whoever is asked for a small blob that it does not remember reads the news first.
-//! 4. A pack is removed after it was said to be gone; who reads in vain reads the news, and looks again.
+//! # Protocol
 //!
-//! Attacked. *Power cut* between pack and news: nobody counts on it, and the collector removes it. *Doubled*: a blob
-//! in two packs is found in either. *Rot*: the pack is written anew without what is bad. *Old leader*: all
-//! coordinators write alike.
+//! 1. A pack is the immutable object `packs/@7/FUNCTION/ID-COUNT`. It contains the concatenated
+//!    blobs, then an index with each blob's hash (32 bytes) and size (4 bytes), then the BLAKE3
+//!    hash of the index.
+//! 2. A log in the bucket (the `news` module) lists the valid packs. A blob is acknowledged only
+//!    when its pack is in that log.
+//! 3. A coordinator that is asked for a small blob that it does not know reads the log first.
+//! 4. A pack is deleted only after the log records its removal. A reader that does not find a pack
+//!    reads the log and looks the blob up again.
+//!
+//! # Design
+//!
+//! A pack holds the blobs of one request. No timer collects more, because agents already upload in
+//! batches.
+//!
+//! Coordinators learn of packs from the log and not from each other. Every coordinator therefore
+//! finds an acknowledged blob, even across a network partition.
+//!
+//! # Failure cases
+//!
+//! - Power fails between writing a pack and logging it: nothing relies on the pack, and the garbage
+//!   collector deletes it.
+//! - A blob is in two packs: either copy is used.
+//! - A pack is corrupt: it is rewritten without the corrupt blobs.
+//! - A former leader still writes: this is harmless, because all coordinators write in the same
+//!   way.
 
 mod news;
 

@@ -1,14 +1,39 @@
-//! What agents say to each other over mTLS, one request at a time on a connection. It is not gRPC, so that each piece goes
-//! from the socket through its hash into its file on one thread, while the processor's cache has it.
+//! The protocol by which an agent downloads blobs from another agent (a peer) over mTLS. A
+//! connection carries one request at a time.
 //!
-//! 1. The asker sends four bytes of length, big-endian, and REAPI's `BatchReadBlobsRequest`, whose instance is a [`ticket()`].
-//! 2. The holder sends one byte: `HERE`, and more follows; `BUSY`; or `FULL` or `DENIED`, which end the connection.
-//! 3. For each blob in turn, for each piece of 1 MiB: `HERE` and its bytes, or `LACKED`, which ends that blob.
-//! 4. A blob's last piece is sent only when the holder has seen that all of it is right.
+//! # Protocol
 //!
-//! Attacked. *Hostile holder*: no length is its to say, and all is hashed. *Late, lost, power cut*: a connection is used
-//! again only behind a whole answer, so none is taken for another's; whole blobs stay. *Rot*: by 4 it makes nobody a liar.
-//! *Asker that stalls*: it loses its turn. *Another version*: ALPN names this one, and an asker takes no other.
+//! 1. The client sends a four-byte big-endian length and REAPI's `BatchReadBlobsRequest`. The
+//!    instance name is a ticket (see `ticket.rs`).
+//! 2. The peer sends one byte: `HERE` if the blobs follow, `BUSY`, `FULL` or `DENIED`. The last two
+//!    end the connection.
+//! 3. For each 1 MiB piece of each blob, the peer sends either `HERE` and the bytes, or `LACKED`,
+//!    which ends that blob.
+//! 4. The peer sends the last piece of a blob only after it has verified the whole blob.
+//!
+//! # Design
+//!
+//! REAPI's gRPC services would be slower, whatever the HTTP/2 settings, because one thread gathers
+//! a batch and another hashes and writes it. Here the thread that decrypts a piece also hashes and
+//! writes it, while the piece is still in the CPU cache. The remaining costs are encryption,
+//! hashing and the kernel.
+//!
+//! Each concurrent request needs its own connection, and connecting counts toward the 200 ms in
+//! which a peer must start its response. Peers therefore have to be close to each other.
+//!
+//! The tests run both ends in virtual time, because the farm's simulator has no blobs.
+//!
+//! # Failure cases
+//!
+//! - Hostile peer: the peer never supplies a length, and the client hashes everything that it
+//!   receives.
+//! - Delay, lost connection or power failure: a connection is reused only after a complete
+//!   response, so a response is never matched to the wrong request. The client keeps the blobs that
+//!   arrived whole.
+//! - Corrupt blob on the peer's disk: because of rule 4, the peer reports the blob as missing and
+//!   is not mistaken for a hostile peer.
+//! - Stalled client: the peer drops the request and frees its capacity.
+//! - Different protocol version: ALPN names this version, and a client accepts no other.
 
 pub(crate) mod ask;
 pub(crate) mod lend;

@@ -1,11 +1,18 @@
-//! The right to read one project's blobs at another agent.
+//! Tickets, which permit an agent to read one project's blobs from a peer.
 //!
-//! 1. The holder makes up a key when it starts, and tells it to the leader alone.
-//! 2. The leader gives who asks a ticket, `@7/END/HASH`: a keyed hash of project, end and the asker's name.
-//! 3. The ticket is the instance name of the asker's requests, and its certificate says the name.
+//! 1. The peer generates a key when it starts and sends the key only to the leader. As a result, no
+//!    secret has to be in the Raft log or in the `Welcome` message.
+//! 2. The leader gives a requesting agent the ticket `@7/END/HASH`. The hash is keyed, and covers
+//!    the project, the expiry time and the agent's name.
+//! 3. The agent sends the ticket as the instance name of its requests. The peer takes the agent's
+//!    name from its certificate.
 //!
-//! Attacked. *Stolen*: it is of no use with another certificate. *Late*: it ends after ten minutes, by the holder's clock,
-//! and with the holder's process. *Old leader*: its tickets are for who had a lease in the project, as all are.
+//! # Failure cases
+//!
+//! - A stolen ticket is useless with another certificate.
+//! - A ticket expires after ten minutes by the peer's clock, or when the peer's process exits.
+//! - A former leader may still issue tickets, but like any leader only to agents that had a lease
+//!   in the project.
 
 use steading_model::Space;
 

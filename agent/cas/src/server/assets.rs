@@ -50,7 +50,8 @@ macro_rules! named {
 impl Named {
     /// For each URI the action that stands for it.
     fn actions(&self) -> Result<(DigestFunction, Vec<Digest>), Status> {
-        // BuildStream asks so whether the service is there, and takes any other answer for no.
+        // BuildStream 2.8.1 probes the service with a request that has no URIs. On any error other
+        // than INVALID_ARGUMENT, it builds without the server.
         if self.uris.is_empty() || self.uris.len() > URIS_MAX {
             return Err(Status::invalid_argument(format!("expected 1 to {URIS_MAX} `uris`")));
         }

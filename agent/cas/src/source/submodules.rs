@@ -1,11 +1,21 @@
-//! Submodules that are checked out in a source. Their files are part of it; a checkout that asks for them makes
-//! repositories of these, and one that does not leaves their folders empty, as a clone has them.
+//! Submodules that are checked out in a source.
 //!
-//! The tree of the source's repository lists them in a file, parents first, each `COMMIT LEVEL PATH` and a NUL. Where the
-//! run may want them, the one with the number N is a tree like that, `submodule-N`.
+//! The files of submodules are always part of the source, because all jobs of a run share one
+//! source. A checkout that requests submodules turns their directories into repositories. Any other
+//! checkout empties those directories, as in a fresh clone. The repositories of submodules are
+//! included only if a workflow sets `submodules`.
 //!
-//! Attacked. *An older agent* knows neither name, and leaves the files where they are. *A hostile list* leads nowhere but
-//! into the job's own workspace, and is bounded. *One that did not come along* is emptied, so that git can fetch it.
+//! # Format
+//!
+//! The tree of the source's repository has a file that lists the submodules, parents first. Each
+//! entry is `COMMIT LEVEL PATH` followed by a NUL. If the repository of submodule number N is
+//! included, it is the subtree `submodule-N`, in the same format as the parent's.
+//!
+//! # Failure cases
+//!
+//! - An older agent knows neither the list nor the subtrees, and leaves the files in place.
+//! - A hostile list is bounded in size and cannot lead outside the job's workspace.
+//! - A submodule whose repository was not included is emptied, so that Git can fetch it.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,9 @@
-//! Reading blobs.
+//! Reading blobs from the local store.
+//!
+//! Before it hands out a blob's file, the store hashes the file in three cases: at the first use
+//! after a start, after an hour without use, and when the file's date or size has changed. Every
+//! other use costs one `stat`. Between those checks, corruption that changes neither date nor size
+//! is detected when the bytes pass through memory, but not when the file is copied or hard-linked.
 
 use std::fs::File;
 use std::io;

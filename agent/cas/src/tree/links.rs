@@ -1,4 +1,8 @@
-//! Trees in memory whose links are copies of what they lead to.
+//! Replaces the symbolic links in an in-memory tree with copies of their targets, as GitHub's
+//! runner does in an action's repository.
+//!
+//! If the links form a cycle or exceed a limit, all of them stay links. Replacing only some would
+//! break both the actions that expect copies and the actions that expect links.
 
 use super::{DEPTH_MAX, Entry, FileEntry, Folder};
 

@@ -1,4 +1,8 @@
-//! Glob patterns that choose parts of a tree.
+//! Glob patterns that select parts of a tree.
+//!
+//! A cached step sees `.git`, and has it in its key, only if a pattern names it. `**` does not
+//! match it. Git's index contains timestamps, so a step that needs cache hits has to exclude the
+//! index: `['.git', '!.git/index']`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -106,7 +106,8 @@ pub(crate) fn condition_text(text: &str) -> Result<ConditionText<'_>, Expression
     }
     // Not trimmed: a line's end after `}}`, as behind `if: |`, is text as well.
     match pieces(text)?.as_slice() {
-        // GitHub takes a lone string for the text itself, before it reads that as a condition.
+        // GitHub's runner 2.324.0 unwraps a lone string literal and evaluates its text as the
+        // condition, so `${{ '1 == 2' }}` is false.
         [Piece::Expression { source, start }] => Ok(match Vec::from_iter(source.split('\''))[..] {
             [before, source, behind] if before.trim().is_empty() && behind.trim().is_empty() => {
                 let start = start + before.chars().count() + 1;

@@ -1,7 +1,15 @@
-//! Whether a run that leaves jobs out does what it was asked for. That is judged once, by its last plan.
+//! Checks that a run that excludes jobs has still run what the user requested. The run's last plan
+//! does this once, using the reasons of the skipped jobs.
 //!
-//! Asked for are the jobs of `--job`, a job with each value of `--matrix`, and else any job at all. Missed is only one
-//! that is left out ([`super::refusal`] tells that from an `if`), and not behind a failure, with whose retry it is judged again.
+//! The request covers the jobs named by `--job` and one job for each `--matrix` value. Without
+//! those options, any one job is enough. A job counts as missed only if it was excluded, which
+//! `refusal.rs` distinguishes from being skipped by its `if`. A job downstream of a failure does
+//! not count, because the check runs again when the failure is retried.
+//!
+//! A miss is reported by one additional job that fails. Failing the excluded job instead would
+//! start jobs with `if: failure()`, and would blame the excluded job for a dependent that would not
+//! have run anyway. A check in the CLI would not work either, because its verdict would not be part
+//! of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;

@@ -1,4 +1,9 @@
-//! What one plan takes of its bounds, and what its specs have alike.
+//! Tracks a plan's job count and size against their limits, and the values that its job
+//! specifications share.
+//!
+//! A plan with too many jobs or bytes is rejected as a whole, before the excess is built. If the
+//! state machine rejects a plan later, the coordinator ends the run with a job that gives the
+//! reason.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

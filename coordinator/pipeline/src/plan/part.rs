@@ -1,8 +1,20 @@
-//! Runs of a part of a pipeline: some of its jobs, some legs of their matrices.
+//! Partial runs, which select some of a workflow's jobs (`--job`) or matrix combinations
+//! (`--matrix`).
 //!
-//! A slip in what is asked for must not leave a run that succeeds. A key or value that no matrix can have is refused. One that only
-//! an expression can give fails each job that might have had it and has not, and no job is left out for it.
-//! Whether what was asked for has run is judged at the end: see [`super::asked`].
+//! # Design
+//!
+//! A typo in the selection must not produce a successful run. A key or value that no matrix can
+//! have is rejected. If only an expression could produce the value, each job whose matrix could
+//! have had the value but does not have it fails, and no job is excluded because of that value. The
+//! last plan checks that the selected jobs have run (see `asked.rs`).
+//!
+//! The selection is a field of the submission, both locally and on a farm. A coordinator that does
+//! not know the field would run the whole workflow, including its deployments. The CLI therefore
+//! checks the feature level before it submits a partial run. A farm admits none below level 10,
+//! from which on no such coordinator can become the leader.
+//!
+//! A partial run is trusted only as far as a run with uncommitted changes, because the excluded
+//! jobs may be the ones that fail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,20 @@
-//! Whether a job's `if` lets it start, and if not, why.
+//! Decides whether a job's `if` lets the job start, and gives the reason if it does not.
 //!
-//! Behind a job that was left out the `if` is asked twice: where it would hold had that job gone well, this one is left out, too.
+//! # Design
+//!
+//! Downstream of an excluded job, the planner evaluates the `if` a second time, as if the excluded
+//! job had succeeded. If the condition then holds, this job counts as excluded too, and not as
+//! skipped. Guessing this afterward from the text of the condition would be wrong in both
+//! directions.
+//!
+//! Whether a job survives the cancellation of its run is decided when the job is planned, and not
+//! at the cancellation as on GitHub. The state machine evaluates no expressions, and nothing that
+//! an `if` can read changes in between.
+//!
+//! To keep deployments in order, the farm may cancel a job with an environment while its run
+//! continues. A job downstream of that job runs only if its `if` would also hold in a cancelled
+//! run. Making `cancelled()` true there would not work, because the older run's undo job could then
+//! run after the newer run's deployment.
 
 use steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX;
 

@@ -1,5 +1,10 @@
-//! Blobs go up, and artifacts down, over a connection of their own. On a slow line all waits behind them for seconds: a door's
-//! questions, and the pings without which a connection is given up.
+//! A separate connection for blob uploads and artifact downloads.
+//!
+//! On a slow link, everything on a connection waits for seconds behind a transfer. That would delay
+//! the lookups of a cache proxy, and the keepalive pings, without which the connection is dropped.
+//!
+//! Pings on the separate connection have a longer timeout (`ANSWER_MAX`), because they wait behind
+//! the data. A coordinator that hangs therefore stalls a transfer for that long.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Jobs that no agent can take.
+//! Finds queued jobs that no agent can take, for `stead status`.
+//!
+//! A job that fits only agents that have left is reported here, but the farm never gives it up. The
+//! state machine decides which jobs are given up, so changing that would need a new feature level.
 
 use std::time::{Duration, Instant};
 
