@@ -6,8 +6,9 @@
 //! - The supervisor creates the mount and IPC namespaces once per job, with the job's first
 //!   process. A job whose steps are all cache hits needs none.
 //! - A job with its own home directory sees the same paths on every machine, because caches
-//!   identify files by path. A program that searches parent directories also finds no foreign files
-//!   there. `session/sight.rs` exempts jobs that use programs such as `sudo` or `docker`.
+//!   identify files by path. A program that searches parent directories also finds no other user's
+//!   files there. A job that uses a program such as `sudo` or `docker` sees the machine's real
+//!   paths instead (`session/sight.rs`).
 //! - Creating the mounts costs more than a short job, so on a developer's machine the next job
 //!   reuses them. They must be at most ten seconds old, and neither the mount tables nor the root
 //!   directories of the job and the machine may have changed. Jobs with separate users always get

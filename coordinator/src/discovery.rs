@@ -5,7 +5,7 @@
 //!
 //! # Protocol
 //!
-//! 1. A data directory first gets its permanent name.
+//! 1. Each coordinator first stores a permanent name in its data directory.
 //! 2. If no farm exists, the coordinator that creates the object `founder` with its name creates
 //!    the farm. After a crash, that coordinator resumes.
 //! 3. The other coordinators wait for the object `way-in`, which holds the coordinators' addresses

@@ -1,8 +1,15 @@
-//! Which blobs runs need: submissions with their secrets and sources, specs, results with their logs, and artifacts.
+//! Lists the blobs that runs need: submissions with their secrets and sources, job specifications,
+//! results with their logs, and artifacts.
 //!
-//! In an origin the collector leaves those of all runs. Where the coordinator's own store is the only place that has
-//! them, an eviction leaves those of runs that go on, and logs and artifacts of the newest others as far as they fit into
-//! half of it: nobody can make them again. The rest goes when it was not used for long, as in any cache.
+//! In an object store, the garbage collector keeps the blobs of all retained runs.
+//!
+//! Without an object store, the coordinator's local store has the only copy. Eviction then keeps
+//! the blobs of runs in progress. It also keeps the logs and artifacts of the newest finished runs,
+//! up to half of the store, because they cannot be re-created. Other blobs are evicted least
+//! recently used first.
+//!
+//! Blobs are not pinned as they arrive. The list is computed when an eviction is due, because
+//! evictions are rare and the list is then exact.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Weak};

@@ -1,8 +1,19 @@
-//! Slots of an agent that are given out only to the legs of a matrix whose others end within moments of each other.
+//! Extra leases that the agent of `stead run` may hold ahead for a matrix of short jobs.
 //!
-//! Short jobs want many leases ahead, for their ends to be committed together. Long ones want few: a job that has a lease is
-//! passed by no other, whatever its priority, and counts as an attempt where it is cancelled. So there is one more for each
-//! leg of the same key that has just ended. Where the legs of one matrix turn from short to long, these have them all the same.
+//! An agent holds leases ahead so that the next job is ready when a slot becomes free. Short jobs
+//! need many such leases, so that their completions can be committed together. Long jobs need few,
+//! for these reasons:
+//!
+//! - No job can overtake a leased job, whatever its priority.
+//! - `stead explain` reports a leased job as running.
+//! - A leased job that is cancelled counts as an attempt.
+//!
+//! The dispatcher therefore grants one extra lease for each job of the same matrix that has just
+//! finished. If a matrix changes from short jobs to long jobs, the first long jobs still get the
+//! extra leases.
+//!
+//! Agents of a farm hold no leases ahead unless `--leases-ahead` is set, because another agent
+//! could have run those jobs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

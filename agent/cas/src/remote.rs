@@ -3,14 +3,15 @@
 //!
 //! # Retries
 //!
-//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers. The
-//! retry is here so that no caller can forget to handle an election, and so that a short absence of
-//! the coordinator does not make a cached step execute twice. A cache proxy does not use these
-//! retries, because the build tool has its own timeout.
+//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers, so
+//! that no caller can forget to handle an election. A cached step adds a longer wait of its own,
+//! because giving up would execute the step twice. A cache proxy does not retry, because the build
+//! tool has its own timeout.
 //!
-//! Such a client does not retry if the server reports that its object store is full or read-only
-//! (`OUT_OF_ORDER`), because a cached step can go on without the cache. A caller that cannot do
-//! without the blobs uses `Blobs::insisting`, which retries for a minute in both cases.
+//! An agent's client does not retry if the server reports that its object store is full or
+//! read-only (`OUT_OF_ORDER`), because a cached step can continue without the cache. A caller that
+//! requires the blobs uses `Blobs::insisting`, which retries for a minute whether the server is
+//! unreachable or its object store is failing.
 
 mod batch;
 mod fetch;

@@ -2,11 +2,13 @@
 //! series of hits costs one round trip. REAPI has no such call, so it uses Steading's `Results`
 //! service.
 //!
-//! A step receives a prefetched entry only for the key that it computed itself, from the first of
-//! its scopes that has one, once, and while the entry is fresh. A prefetched miss is never trusted.
+//! A step receives a prefetched entry only if the step computed the same key itself. The entry
+//! comes from the first of the step's scopes that has a result. Each entry is used once, and only
+//! while it is fresh. A prefetched miss is never trusted.
 //!
-//! After two hits in quick succession, the job's task blocks in place instead of switching threads.
-//! A cancellation then waits until the next step's key is computed and its hit is applied.
+//! After two hits in quick succession, the job's task blocks its own thread (`in_place`), which
+//! saves two thread switches per step. The cost is that a cancellation waits until the next step's
+//! key is computed and its hit is applied.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,8 +1,10 @@
 //! The directories around a workspace: the home directory, `RUNNER_TEMP`, `/tmp` and the
-//! workspace's siblings. A step that is cached as a whole gets copies of the files that earlier
+//! workspace's siblings.
+//!
+//! A cached step that declares no inputs (`cache: true`) gets copies of the files that earlier
 //! steps left there, and its key covers them. Scanning the script for paths that leave the
 //! workspace would miss too many, so `outside.rs` does that only for files that are too large to
-//! copy, such as toolchains. A step that uses those is uncacheable.
+//! copy, such as toolchains. A step that uses those files is uncacheable.
 //!
 //! Programs fill `/tmp` and `RUNNER_TEMP` with random names, so a step gets only the entries that
 //! it names, or all entries if it names the directory. Packages in the home directory are copied if

@@ -254,10 +254,13 @@ pub(crate) fn in_any_run(
     same
 }
 
-/// Returns the time unchanged, unless it is a time of this job truncated to whole seconds, as
-/// `file(COPY)` and `install()` of CMake 4.1.2 produce. Such a time may fall before or after the
-/// job's start by chance, so it becomes the last whole second before that. `until_ns` is the start
-/// of the step that wrote the file; later times are that step's own.
+/// Normalizes a file time of this job that was truncated to whole seconds, and returns any other
+/// time unchanged.
+///
+/// `file(COPY)` and `install()` of CMake 4.1.2 truncate times. A truncated time falls before or
+/// after the job's start (`begun_ns`) by chance, so it is replaced by the last whole second before
+/// the job's start. `until_ns` is the start of the step that wrote the file. Later times are that
+/// step's own and stay unchanged.
 pub(super) fn without_second(time_ns: i64, begun_ns: i64, until_ns: i64) -> i64 {
     let last_ns = (begun_ns - 1).div_euclid(SECOND_NS) * SECOND_NS;
     let of_the_job = time_ns % SECOND_NS == 0 && (last_ns..until_ns).contains(&time_ns);

@@ -51,7 +51,8 @@
 //! - Inherited file descriptors, ignored SIGILL and SIGFPE, and an inherited `PR_SET_MDWE`.
 //!
 //! If steps run as the agent's own user, as in `stead run`, a process left by an earlier step can
-//! also reach the sandbox and the store. Agents of a farm give each job a separate user.
+//! also reach the sandbox and the store. An agent that runs as root gives each slot a separate user
+//! by default.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

@@ -3,7 +3,8 @@
 //!
 //! The farm's cache has one entry per job and ref, in a scope like a build tool's. An entry per
 //! step would add a call to every hit. The entry is read once, and written at the job's end if a
-//! key changed. Forks can read it, so it holds only the path and 16 bits of each input's digest.
+//! key changed. Runs from forks can read the entry, so it holds only each input's path and 16 bits
+//! of its digest. That is enough to name the inputs that changed.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

@@ -1,9 +1,26 @@
-//! The coordinators, as one: whoever calls them speaks to the one that leads.
+//! The agent's connections to the coordinators, presented as one service that calls the leader.
 //!
-//! A connection to every replica is kept open, on which it says who leads. When the
-//! leader dies, the connection to it breaks, the others elect, and the first of them to
-//! tell moves every call and the session, without a connection to be made first. Where
-//! none tells, the agent asks one after the other, and follows what each says.
+//! The agent keeps a connection to every coordinator, on which that coordinator announces the
+//! current leader. When the leader fails, the first announcement of its successor moves the session
+//! and all calls, without waiting for a new connection. If no announcement arrives, the agent tries
+//! the coordinators in turn and follows their leader hints.
+//!
+//! # Bulk connections
+//!
+//! Blobs and results use a second connection to a coordinator, and logs use a third. On a slow
+//! link, heartbeats would otherwise wait behind that data and jobs would lose their leases. Over a
+//! Unix socket, logs share the session's connection.
+//!
+//! Keepalive pings on a bulk connection also wait behind the data, so their timeout is long: 30
+//! seconds for the agent's pings and 20 seconds for the coordinator's. To fail over sooner, the
+//! agent closes its bulk connections to a coordinator in two cases:
+//!
+//! - The session's connection to that coordinator breaks while another coordinator is still
+//!   connected.
+//! - The session's connection breaks and cannot be reestablished.
+//!
+//! If only a bulk connection is lost, for example at a firewall, the agent notices after the long
+//! timeout.
 
 mod book;
 mod remembered;

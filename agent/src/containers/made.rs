@@ -105,7 +105,8 @@ impl Made {
                 tracing::debug!(%error, id, "request to remove the container failed");
             }
             match engine.inspect_container(id, None).await {
-                // After a crash, Docker 20.10 may still list a container that it has removed.
+                // Inspecting is more reliable than listing. After a crash, Docker 20.10 may still
+                // list a container that it has removed.
                 Err(error) if is_missing(&error) => return true,
                 _ => tokio::time::sleep(GONE_POLL).await,
             }

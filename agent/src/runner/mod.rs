@@ -1,4 +1,7 @@
-//! Runs the steps of one job, one after the other, as GitHub's runner does.
+//! Runs the steps of one job in order, as GitHub's runner does.
+//!
+//! If GitHub's documentation and its runner disagree, Steading follows the runner. Tests can give
+//! jobs to the real runner through `protocol-tests/tests/bridges/service.mjs`.
 
 mod actions;
 mod background;

@@ -1,7 +1,10 @@
-//! The ends of short jobs are told together, so that their results share a sync and an entry of the log.
+//! Reports short jobs in batches, so that their results share a disk sync and a Raft log entry.
 //!
-//! Only while so many other jobs wait here for a place that none stands idle for it: an agent that holds no leases ahead,
-//! and the last jobs of a run, tell at once.
+//! A report is delayed only while enough leased jobs wait on this agent to keep every slot busy. An
+//! agent that holds no leases ahead reports at once, and so do the last jobs of a run.
+//!
+//! Batching with a delay in the dispatcher would not work. It would save syncs of the Raft log but
+//! not of the results, and slots would be idle during the delay.
 
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 //! # Design
 //!
 //! - While the coordinators cannot accept a result, the agent keeps retrying, because returning the
-//!   job could repeat its deployments. A log waits only a minute for a full store, because it may
-//!   never fit.
+//!   job could repeat its deployments. The retries have a time limit if the job was cancelled or
+//!   the agent is leaving. A log waits only a minute for a full store, because it may never fit.
 //! - Results and logs are uploaded without a local copy, so a job can finish on a full disk.
 //! - Short logs are uploaded concurrently with the result, and never as a pack. Packs are not
 //!   merged, and a new coordinator reads the index of every pack.

@@ -3,8 +3,8 @@
 //! # Design
 //!
 //! - SIGINT goes to the whole process group, as with Ctrl-C. GitHub's runner signals only the
-//!   step's process, but a shell does not forward the signal, so its children could not clean up.
-//!   Task 3.55.0 does not forward it either.
+//!   step's process. Shells and some build tools, such as go-task 3.55.0, do not forward the
+//!   signal, so their children could not clean up.
 //! - A shell continues after a command that caught SIGINT, so `process.rs` adds a `trap` that ends
 //!   the step's script. Scripts that this script starts have no such trap.
 //! - Concurrent steps share one supervisor, because separate supervisors would give them different

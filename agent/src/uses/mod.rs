@@ -5,7 +5,7 @@
 //! - The agent fetches one commit into a scratch repository with the `git` program. The files
 //!   become a tree in the CAS, and each job gets a copy.
 //! - The coordinator never runs Git. It only records the commit that the run's first job resolved
-//!   (`pins.rs`), so all jobs and attempts use that commit even if the tag moves.
+//!   (`coordinator/src/pins.rs`), so all jobs and attempts use that commit even if the tag moves.
 //! - If an action's server is unreachable, `stead run` warns and uses the commit that the tag last
 //!   resolved to. An agent of a farm does not, because its warnings go unread and the tag may have
 //!   moved for a good reason.

@@ -2,8 +2,8 @@
 //!
 //! The only decision made here is which jobs fail as unplaceable: those that no known agent could
 //! ever run. An agent that has left still counts as known until it is removed. A job that only such
-//! agents could run is reported by `stead status` but stays queued. `apply` makes this decision, so
-//! changing the rule requires a new feature level.
+//! agents could run is reported by `stead status` but stays queued. `apply` checks this rule before
+//! it fails a job, so changing the rule requires a new feature level.
 
 mod wait;
 

@@ -1,17 +1,19 @@
-//! Concurrency groups: who goes on, who waits, and who has to make room.
+//! Concurrency groups: which member runs, which members wait, and which are cancelled.
 //!
-//! A run or a job that names a group joins it when it could start, and leaves it when
-//! it has ended: a job with its last lease, so that what it locked is free neither before
-//! its processes are gone nor before its lease is over. One member goes on; the others
-//! wait in line, and nothing of them is placed.
+//! A run or job joins its group when it could start, and leaves the group when it has finished. One
+//! member runs. The others wait in line, and none of their jobs is placed.
 //!
-//! Locks are taken in one order: the run's group, the job's group, a slot. Only a run
-//! that goes on, or a call of it (`lock.rs`), can hold one while it wants another, so that only waits of jobs can
-//! close a cycle; each is looked at when it begins.
+//! # Design
 //!
-//! Joining and leaving are steps of the proposal's end (`settle`), done one after
-//! another: what one member's leaving starts may make others leave, and a long chain of
-//! them must not be a deep recursion.
+//! - A job keeps its group across all its attempts. Otherwise the loss of an agent would let
+//!   another member start between two attempts.
+//! - A job leaves its group with its last lease. The resource that the group protects is therefore
+//!   not released before the job's processes are gone or its lease has expired.
+//! - Locks are taken in one order: the run's group, the job's group, a slot. Only a run in progress
+//!   or one of its called workflows (`lock.rs`) can hold one group while it waits for another. Only
+//!   a job's wait can therefore close a cycle, and each such wait is checked when it begins.
+//! - Joins and departures are processed one at a time at the end of a proposal (`settle`). One
+//!   departure can cause others, and a long chain of them must not become a deep recursion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

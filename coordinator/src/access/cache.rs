@@ -32,8 +32,8 @@
 //!   write only to the scopes of those runs.
 //! - Agents reuse an action result for at most ten seconds before they ask a coordinator again. A
 //!   quarantine therefore takes effect without being sent to any agent.
-//! - A project from an older version may be named `@7`. Its runs use the `@0` space and claim under
-//!   a different name.
+//! - A project from an older version may be named `@7`. Its runs use the `@0` space and make their
+//!   claims in the scope `@0`, so they cannot be mistaken for runs of project 7.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Provisions one ephemeral runner for each job that waits at the forge.
 //!
 //! The number to provision is the forge's current count of waiting jobs minus the runners that have
-//! no job yet. Forgejo is served by this count too, not by its job handles.
+//! no job yet. The bridge uses this count for Forgejo too, instead of binding each runner to one
+//! job through Forgejo's job handles.
 //!
 //! The proposal includes the total number of runs that the bridge has ever created. If two leaders
 //! provision for the same jobs, only one proposal is accepted.

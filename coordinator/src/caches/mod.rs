@@ -11,8 +11,8 @@
 //! - The path of an entry reflects the prefix of its key, so a directory listing answers a lookup
 //!   by restore key (`place`).
 //! - An entry is created only if it does not exist. The first writer wins, even against a
-//!   concurrent job or an old leader. A repeated save is told that the key is taken, and by which
-//!   content.
+//!   concurrent job or an old leader. The response to a later save reports that the key is taken,
+//!   and identifies the existing content.
 //! - The content is durable before its entry is created, so a power failure leaves no dangling
 //!   entry.
 //! - A lost attempt cannot save, because its lease is rejected. No entry refers to its partial

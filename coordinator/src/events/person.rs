@@ -1,4 +1,10 @@
-//! What people ask for: that a repository's events start runs, and a run by hand.
+//! Handles user requests to add a repository to a project and to start a workflow manually.
+//!
+//! Adding a repository starts no run, because the first poll only records the current refs.
+//!
+//! Adding the first repository also narrows the project's trusted refs to the default branch,
+//! unless a user has already changed them. A new project trusts both `main` and `master`, so anyone
+//! with push access could otherwise create the unused branch and get trusted runs.
 
 use std::collections::BTreeMap;
 

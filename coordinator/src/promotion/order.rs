@@ -1,5 +1,9 @@
-//! `stead promote` and `stead rollback`: a run of the environment's workflow, on the source that the release was
-//! made of. So neither asks a forge, and a rollback runs no script that came after what it goes back to.
+//! `stead promote` and `stead rollback`, which run the environment's workflow on the source that
+//! the release was built from.
+//!
+//! The workflow comes from that source too, and not from the default branch, because that version
+//! was tested and approved. Neither command needs the forge, and a rollback runs no script that is
+//! newer than the release that it restores.
 
 use std::collections::BTreeMap;
 

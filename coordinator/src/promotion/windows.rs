@@ -6,8 +6,8 @@
 //!   changes, a repeated hour is frozen both times and a skipped hour needs no special rule.
 //! - `apply` does not evaluate freezes, because coordinators may have different time zone data. The
 //!   leader evaluates them and proposes the time until which an environment is open.
-//! - The Raft log's time stands still while it is ahead of the leader's clock. During that time, an
-//!   environment is open only if it is open by both times.
+//! - The Raft log's time stands still while it is ahead of the leader's clock. Meanwhile, an
+//!   environment is frozen if either the log's time or the leader's clock falls in a freeze.
 
 use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
 use jiff::tz::TimeZone;

@@ -1,9 +1,18 @@
-//! What a replica remembers besides its log: what the other members had and had said, so
-//! that it can tell them if their disks went back; whether its own directory is a copy; and the
-//! verdict, if it must never go on.
+//! The data that a coordinator stores beside its Raft log to detect disks that reverted to an
+//! earlier state:
 //!
-//! A file that is put back is another file, made later than it says itself. A disk that goes
-//! back as a whole (a snapshot of a machine) does not show it: see `node::returning`.
+//! - The last term and committed entry that each other coordinator is known to have had. With
+//!   these, it can tell that coordinator if its disk has lost data.
+//! - Whether its own data directory is a copy.
+//! - The verdict, if this coordinator must never run again.
+//!
+//! A coordinator whose disk lost acknowledged data never continues under its ID. Neither does a
+//! coordinator whose directory is a copy that is behind the cluster. The two cases cannot be
+//! distinguished, and joining as a new coordinator is quick.
+//!
+//! A file that was restored from a copy is detected because it was created later than its contents
+//! say. A disk that reverts as a whole, as with a machine snapshot, is not detected this way. See
+//! `node/returning.rs`.
 
 use std::collections::BTreeMap;
 use std::io;

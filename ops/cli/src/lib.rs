@@ -102,8 +102,11 @@ use crate::verbs::{Cli, Verb};
 /// Threads that move bytes. What computes or waits for the disk has its own.
 const RUNTIME_THREADS: usize = 2;
 
-/// What a program made of this library is, besides what its arguments say. There is one
-/// released; tests of upgrades have programs of the next version, too.
+/// The properties of a binary that is built from this library. Releases use `CURRENT`.
+///
+/// The feature level is a parameter and not a constant that coordinators look up. Upgrade tests run
+/// a second binary with the next level (`stead-next-under-test`), and Cargo cannot compile one
+/// crate twice for one test.
 #[derive(Clone, Copy, Debug)]
 pub struct Edition {
     /// The newest feature level that its coordinators know.

@@ -185,7 +185,9 @@ fn agent(
         false => RunAs::SelfInNewHome { sudo: host.sudo },
     };
     let (labels, images) = (labels(&host.labels), images(&host.labels)?);
-    // One more, as Ninja has it on small machines: no core idles while a job waits for a disk, a network or its next step.
+    // One slot more than there are cores, as in Ninja on small machines, so that no core is idle
+    // while a job waits for I/O or its next step. The extra slot takes no memory from other jobs,
+    // because these slots have no memory share, unlike the slots of a farm's agent.
     let slots = host.slots.unwrap_or_else(|| cores().saturating_add(1));
     let keeps_failed = host.keep;
     Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })

@@ -1,5 +1,10 @@
-//! Takes an answer ahead of its reader. A pager reads for as long as a person looks: meanwhile the state of `stead run`
-//! would be locked, or the run that is asked would end.
+//! Buffers a command's output ahead of a slow reader, such as a pager.
+//!
+//! A pager stays open for as long as the user reads. Without the buffer, the state of `stead run`
+//! would stay locked for that time, or the run that serves the output could exit.
+//!
+//! The buffer replaces the file descriptors, so that stderr keeps its order relative to stdout if
+//! both go to the same pipe.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -159,8 +159,8 @@ struct Case {
     /// Of the elements that are open.
     depth: usize,
     is_skipped: bool,
-    /// The test did not run, unless it failed. Vitest 5.1.2 reports the tests that `--bail` left
-    /// out as passes, and only `time="0"` identifies them.
+    /// Whether Vitest reported `time="0"`. Vitest 5.1.2 reports the tests that `--bail` left out as
+    /// passes, and only this time identifies them. A failed test counts regardless.
     is_left_out: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,

@@ -15,8 +15,8 @@
 //!   (`coordinator/pipeline/src/plan/refusal.rs`).
 //! - Making `cancelled()` true for those dependents would not work, because the older run's undo
 //!   job would then run after the newer run's deployment.
-//! - A promotion never overtakes a rollback, even if it was requested later. Any push can cause a
-//!   promotion, and its release may have the same defect.
+//! - A promotion that is requested after a rollback does not overtake that rollback. Any push can
+//!   cause a promotion, and its release may have the same defect.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,9 @@
-//! What `fromJSON` reads: JSON, and what GitHub's runner takes for that as well. Measured with its release 2.324.0.
+//! The parser for `fromJSON`, which accepts JSON and the extensions that GitHub's runner 2.324.0
+//! accepts.
 //!
-//! It is not JSON5: to that runner a text may hold the end of a line, `010` is 8, and what follows the first value
-//! does not count.
+//! No library reads the runner's dialect, so this module rewrites such text into strict JSON. A
+//! JSON5 parser would not work. In the runner's dialect, a string may contain a line break, `010`
+//! is 8, and anything after the first value is ignored.
 
 use std::fmt::Write as _;
 

@@ -3,15 +3,17 @@
 //!
 //! # Design
 //!
-//! A typo in the selection must not produce a successful run. A key or value that no matrix can
-//! have is rejected. If only an expression could produce the value, each job whose matrix could
-//! have had the value but does not have it fails, and no job is excluded because of that value. The
-//! last plan checks that the selected jobs have run (see `asked.rs`).
+//! A typo in the selection must not produce a successful run:
+//!
+//! - A key or value that no matrix can have is rejected.
+//! - A value that only an expression could produce is checked when that matrix is evaluated. If the
+//!   matrix does not have the value, its job fails instead of being excluded.
+//! - The last plan checks that the selected jobs have run (see `asked.rs`).
 //!
 //! The selection is a field of the submission, both locally and on a farm. A coordinator that does
 //! not know the field would run the whole workflow, including its deployments. The CLI therefore
-//! checks the feature level before it submits a partial run. A farm admits none below level 10,
-//! from which on no such coordinator can become the leader.
+//! checks the feature level before it submits a partial run. A farm admits partial runs only from
+//! level 10, at which no such coordinator can become the leader.
 //!
 //! A partial run is trusted only as far as a run with uncommitted changes, because the excluded
 //! jobs may be the ones that fail.

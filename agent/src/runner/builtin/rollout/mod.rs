@@ -11,7 +11,8 @@
 //! - If the leader is lost, the agent sends the phase again.
 //! - If the cluster loses its quorum, the job's processes are frozen and no phase begins. Checks
 //!   count probes instead of time, so a job cannot pass a check while frozen.
-//! - A platform call that is still in flight has a lower `NUMBER` than the next attempt's calls.
+//! - A platform call that is still in flight has a lower `NUMBER` variable than the next attempt's
+//!   calls, so the platform can reject it.
 //! - If the job finishes in the middle of the rollout, the rollout is stuck, because the farm does
 //!   not know which release serves traffic.
 //! - Each try of a rollback has the same timeout as a shift, because a slow platform is slow in
