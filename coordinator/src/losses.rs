@@ -109,8 +109,11 @@ impl Losses {
         }
         let all = self.in_a_row.lock();
         let InARow { count, is_to_blame, at, log, .. } = all.get(&agent)?;
-        (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR)
-            .then(|| format!("{count} in a row that other agents can run; see `{log}`"))
+        (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR).then(|| {
+            format!(
+                "it lost {count} jobs in a row, although other agents can run them; see `{log}`"
+            )
+        })
     }
 }
 

@@ -14,6 +14,7 @@ mod hostile;
 mod image_faults;
 mod kill9_replica;
 mod limits;
+mod links;
 mod log_reader;
 mod lost_agent;
 mod memory;

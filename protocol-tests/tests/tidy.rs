@@ -190,15 +190,21 @@ fn packages() -> BTreeMap<String, Package> {
 
 /// Every Rust file that git tracks or would track.
 pub(crate) fn sources() -> Vec<PathBuf> {
+    files("rs")
+}
+
+/// Every file with this extension that git tracks or would track.
+pub(crate) fn files(extension: &str) -> Vec<PathBuf> {
     // A snapshot of the source has no `.git`, and may stand in a folder that another
     // repository ignores: walk it.
     if !root().join(".git").exists() {
         let mut files = Vec::new();
-        walk(&root(), &mut files);
+        walk(&root(), extension, &mut files);
         return files;
     }
     let out = Command::new("git")
-        .args(["ls-files", "--cached", "--others", "--exclude-standard", "-z", "*.rs"])
+        .args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"])
+        .arg(format!("*.{extension}"))
         .current_dir(root())
         .output()
         .expect("git runs");
@@ -211,16 +217,16 @@ pub(crate) fn sources() -> Vec<PathBuf> {
         .collect()
 }
 
-fn walk(dir: &Path, files: &mut Vec<PathBuf>) {
+fn walk(dir: &Path, extension: &str, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("the folder is readable") {
         let entry = entry.expect("the entry is readable");
         let name = entry.file_name();
         let path = entry.path();
         if entry.file_type().expect("the entry has a type").is_dir() {
             if !["target", ".git", ".steading"].contains(&name.to_string_lossy().as_ref()) {
-                walk(&path, files);
+                walk(&path, extension, files);
             }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        } else if path.extension().is_some_and(|it| it == extension) {
             files.push(path);
         }
     }

@@ -55,7 +55,9 @@ impl Gate {
                 Some(caller) => {
                     tracing::info!(%caller, path, "call refused");
                     Status::permission_denied(match who == ADMINS {
-                        true => format!("`{caller}` is not allowed to do this: only an admin is"),
+                        true => format!(
+                            "`{caller}` is not allowed to do this: it requires the admin role"
+                        ),
                         false => format!("`{caller}` is not allowed to call `{path}`"),
                     })
                 }

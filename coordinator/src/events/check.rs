@@ -132,8 +132,8 @@ impl Events {
         }
         if link.api.forge != Forge::GitHub && found.shown["has_actions"] == true {
             all.well(format!(
-                "{name} has Actions enabled, so the forge adds its own checks for the same \
-                 workflows"
+                "{name} also has the forge's own Actions enabled; disable them in the \
+                 repository's settings to avoid duplicate checks"
             ));
         }
         let listens = state.workflows(name).flat_map(|it| &it.listens);

@@ -291,7 +291,7 @@ impl Start<'_> {
             _ if files.is_empty() => {
                 "the commit has no workflow files, for example in .github/workflows".to_owned()
             }
-            _ if kind.is_empty() => format!("found {} workflow(s)", files.len()),
+            _ if kind.is_empty() => format!("workflows found: {}", files.len()),
             _ if *cause == Cause::Hook
                 && !actor.is_empty()
                 && !self.is_moved

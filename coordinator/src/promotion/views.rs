@@ -151,7 +151,7 @@ impl View<'_> {
         let mut requests = Vec::from_iter(own.map(|it| self.deploy(it.1)));
         requests.extend(row.open_change(now).map(|(ballot, policy)| v1::DeployRequest {
             kind: "change".to_owned(),
-            rules: policy.as_ref().map_or("remove the environment".to_owned(), Policy::to_string),
+            rules: policy.as_ref().map_or("remove the environment".to_owned(), Policy::describe),
             ..self.ballot(ballot)
         }));
         requests.extend(row.emergencies.iter().map(|(number, it)| {
@@ -196,7 +196,7 @@ impl View<'_> {
                 closed,
                 workflow,
             }),
-            rules: row.policy.to_string(),
+            rules: row.policy.describe(),
             revision: row.revision,
             requests,
             targets: state.targets(project.id, name).map(|it| self.target(it)).collect(),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::verbs::examples;
+use crate::examples::examples;
 
 mod agent;
 mod coordinator;

@@ -16,13 +16,13 @@ use tonic::Code;
 use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::coordinators::Coordinators;
+use crate::examples::examples;
 use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
 use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, row};
-use crate::verbs::examples;
 
 /// What the label ends in whose jobs may run twice, unless that is said.
 const SPOT: &str = "-spot";

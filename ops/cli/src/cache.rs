@@ -13,10 +13,10 @@ use tonic::Code;
 use crate::args::Farm;
 use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::context;
+use crate::examples::examples;
 use crate::exit::Failure;
 use crate::out;
 use crate::text::{bytes, clean, count, row, table};
-use crate::verbs::examples;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -12,13 +12,13 @@ use tonic::Code;
 use crate::args::Coordinated;
 use crate::connect::refusal;
 use crate::coordinators::takes_part;
+use crate::examples::examples;
 use crate::exit::Failure;
 use crate::out;
 use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
-use crate::verbs::examples;
 
 /// How long a coordinator may say nothing, milliseconds.
 const SILENT_MS_MAX: i64 = 10_000;

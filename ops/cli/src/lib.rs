@@ -38,6 +38,7 @@ mod diagnostics;
 mod doctor;
 mod door;
 mod events;
+mod examples;
 mod exit;
 mod explain;
 mod expr;

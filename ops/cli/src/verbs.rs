@@ -9,10 +9,10 @@ use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
 #[cfg(test)]
 pub use help::GROUPS;
-pub(crate) use help::examples;
 pub use slips::explained;
 
 use crate::args;
+use crate::examples::examples;
 
 const AFTER_HELP: &str = concat!(
     examples![

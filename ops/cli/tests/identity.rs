@@ -72,7 +72,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place
         .run(&["status"])
         .ended(3)
-        .said("no agent can run 1 job, including `b` of run-2: waiting: no agent has label `gpu`");
+        .said("1 job cannot run on any agent; `b` of run-2 is waiting: no agent has label `gpu`");
     place
         .run(&["runs"])
         .ended(0)
@@ -104,7 +104,10 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let said = place.run(&[&login[..], &["--name", "ada"]].concat()).ended(0);
     let ada = said.out.trim().to_owned();
     place.run(&[&submit[..], &["ada.json"]].concat()).ended(0);
-    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("only an admin is");
+    place
+        .run(&["token", "list", "--context", "ada.json"])
+        .ended(2)
+        .said("it requires the admin role");
 
     // Eve is an admin, and would stay one.
     place.run(&["deny", "client/eve"]).ended(2).said("--force");

@@ -135,7 +135,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     // Without TLS the cluster has no name.
     let check = |words: &str, name: &str, done: &str| {
         let said = run(&format!("{words} --json")).json();
-        is_as_told(&said, "Verbs that do one thing");
+        is_as_told(&said, "Simple commands");
         assert_eq!([&said["name"], &said["done"]], [name, done]);
     };
     check("deny client/ada --force", "client/ada", "denied");
@@ -234,16 +234,13 @@ fn a_script_is_told_all_that_is_wrong_with_its_pipeline_or_its_words() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs:\n  a: {runs-on: x, step: []}\n  b: {needs: c}\n");
     let refused = place.run(&["run", "p.yml", "--json"]).ended(2).json();
-    is_as_told(&refused, "Any verb that fails");
+    is_as_told(&refused, "Errors");
     let linted = place.run(&["lint", "p.yml", "--json"]).ended(2).json();
     is_as_told(&linted[1], "`lint`");
     assert_eq!(refused["diagnostics"], linted);
     for words in [&["runs", "--limit", "x"][..], &["watch"], &["runs", "--web"], &["runs", "--no"]]
     {
-        is_as_told(
-            &place.run(&[words, &["--json"]].concat()).ended(2).json(),
-            "Any verb that fails",
-        );
+        is_as_told(&place.run(&[words, &["--json"]].concat()).ended(2).json(), "Errors");
     }
 }
 

@@ -20,6 +20,7 @@ mod dev;
 mod doctor;
 mod engine_lost;
 mod farm;
+mod getting_started;
 mod id_token;
 mod identity;
 mod in_a_row;

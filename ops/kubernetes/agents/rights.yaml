@@ -30,9 +30,9 @@ spec:
       - {apiGroups: [''], apiVersions: [v1], resources: [pods], operations: [CREATE]}
   validations:
     - expression: has(object.spec.hostUsers) && !object.spec.hostUsers
-      message: 'pods of agents want `hostUsers: false`, which Kubernetes has from 1.33 on'
+      message: 'agent pods must set `hostUsers: false`, which requires Kubernetes 1.33 or later'
     - expression: '!has(object.spec.volumes) || object.spec.volumes.all(volume, !has(volume.hostPath))'
-      message: pods of agents get no path of the node
+      message: agent pods must not mount hostPath volumes
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -315,7 +315,6 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     assert_eq!(browser.value("shown.size"), 1, "{:#}", browser.value("[...shown]"));
     println!("{name} became {}", agents.value("leader.innerText"));
 
-    picture(&mut browser, "live");
     site.open("one");
     browser
         .wait_until("[...document.querySelectorAll('samp')].some(it => it.innerText == 'after')");

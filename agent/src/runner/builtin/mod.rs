@@ -179,10 +179,7 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
         "steading/split" => Box::pin(split::run(work, with)).await,
         _ => Err(StepEnd::failed(
             FailureClass::Config,
-            format!(
-                "action `{uses}` is not supported yet (actions/checkout, actions/upload-artifact \
-                 and actions/download-artifact are); replace it with a `run:` step"
-            ),
+            format!("action `{uses}` is not supported yet; replace it with a `run:` step"),
         )),
     }
 }

@@ -212,7 +212,42 @@ impl Environment {
     }
 }
 
-/// One line for people.
+impl Policy {
+    /// The rules as sentences for people, separated by `; `.
+    pub fn describe(&self) -> String {
+        let mut rules = Vec::new();
+        if !self.refs.is_empty() {
+            rules.push(format!("accepts only {}", listed(&self.refs)));
+        }
+        rules.extend(self.after.iter().map(|(name, ms)| match ms {
+            0 => format!("the release must have been live in `{name}`"),
+            _ => format!("the release must have been live in `{name}` for {}", duration_text(*ms)),
+        }));
+        if !self.jobs.is_empty() {
+            rules.push(format!("required jobs: {}", listed(&self.jobs)));
+        }
+        if self.approvals > 0 {
+            let noun = if self.approvals == 1 { "approval" } else { "approvals" };
+            rules.push(format!(
+                "requires {} {noun} from {}",
+                self.approvals,
+                listed(&self.approvers)
+            ));
+        }
+        if self.wait_ms > 0 {
+            rules.push(format!("wait timer: {}", duration_text(self.wait_ms)));
+        }
+        if !self.closed.is_empty() {
+            rules.push(format!("deployment freeze: {}", listed(&self.closed)));
+        }
+        if !self.workflow.is_empty() {
+            rules.push(format!("promotions and rollbacks run `{}`", self.workflow));
+        }
+        if rules.is_empty() { "no rules".to_owned() } else { rules.join("; ") }
+    }
+}
+
+/// The form that audit records store. Its wording changes only with a feature level.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let after = Vec::from_iter(self.after.iter().map(|(name, ms)| match ms {

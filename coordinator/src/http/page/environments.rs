@@ -113,7 +113,7 @@ fn request(project: &str, it: &v1::DeployRequest) -> Html {
             p {
                 (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (kind) " "
                 @if let Some(release) = &it.release { strong { (release.name) } " · " bdi { (release.title) } } @else { bdi { (it.title) } }
-                @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } " " bdi { (it.job_name) } }
+                @if it.run_id > 0 { " · job " bdi { (it.job_name) } " of " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
             }
             @if let Some(release) = &it.release { (facts(release)) }
             @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "The deployment job runs from commit " code { (it.commit) } } } }
@@ -155,7 +155,7 @@ fn facts(it: &v1::Release) -> Html {
         }
         p.facts {
             @if !it.passed.is_empty() { bdi { "Passed jobs: " (it.passed.join(", ")) } }
-            @if !it.not_passed.is_empty() { bdi { "Failed, skipped or unfinished jobs: " (it.not_passed.join(", ")) } }
+            @if !it.not_passed.is_empty() { bdi { "Other jobs (not finished, skipped or failed): " (it.not_passed.join(", ")) } }
         }
     }
 }

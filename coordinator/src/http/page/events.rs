@@ -148,7 +148,7 @@ impl Visitor<'_> {
                     h3 { (either(&it.name, &it.file)) }
                     p.facts {
                         span { (it.repository) } code { (it.file) }
-                        @if !it.listens.is_empty() { span { "Triggers: " (it.listens.join(", ")) } }
+                        @if !it.listens.is_empty() { span { "Events: " (it.listens.join(", ")) } }
                         @for schedule in &it.schedules { code { (schedule) } }
                     }
                     @if !it.problem.is_empty() { p.note { (message(&it.problem)) } }
@@ -188,7 +188,7 @@ fn form(project: &str, workflow: &v1::Workflow) -> Html {
             label { "Branch or tag" input name="ref" placeholder="Default branch"; }
             @for it in &workflow.inputs {
                 label {
-                    (it.name) " " span.quiet { (it.description) }
+                    (it.name) @if !it.description.is_empty() { span.quiet { ": " (it.description) } }
                     @if it.options.is_empty() { input name={ (INPUT) (it.name) } value=(it.default) required[it.required]; } @else {
                         select name={ (INPUT) (it.name) } { @for one in &it.options { option value=(one) selected[*one == it.default] { (one) } } }
                     }

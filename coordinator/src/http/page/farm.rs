@@ -42,7 +42,7 @@ impl Visitor<'_> {
                     p.facts {
                         span { (status(it)) }
                         span { "Pool: " (it.pool) @if it.spot { " (spot)" } }
-                        bdi { (it.labels.iter().filter(|it| !it.contains("steading.")).map(String::as_str).collect::<Vec<_>>().join(" ")) }
+                        bdi { "Labels: " (it.labels.iter().filter(|it| !it.contains("steading.")).map(String::as_str).collect::<Vec<_>>().join(", ")) }
                         @if !it.declines.is_empty() { span.yellow { "Declining jobs: " (message(&it.declines)) } }
                         @if !it.loses.is_empty() { span.yellow { "Losing jobs: " (message(&it.loses)) } }
                     }

@@ -33,7 +33,7 @@ impl Visitor<'_> {
                 }
                 @for (title, all) in [("Failed", &it.failed[..]), ("Flaky", &it.flaky[..]), ("Slowest", &it.slowest[..it.slowest.len().min(10)])] {
                     h3 { (title) }
-                    @if all.is_empty() { p.quiet { "No tests." } } @else { (tests(all, title == "Failed")) }
+                    @if all.is_empty() { p.quiet { "None." } } @else { (tests(all, title == "Failed")) }
                 }
             }
         };
@@ -111,10 +111,10 @@ impl Visitor<'_> {
                     bdi.name { (it.name) }
                     p.facts {
                         span { "Built in " (duration_text(it.took_ms)) " on " (either(&it.agent, "an unknown agent")) @if it.run_id > 0 { " by " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } } }
-                        (ago(it.executed_ms)) code { (it.action.get(..12).unwrap_or_default()) } @if !it.why.is_empty() { span { (origin(it)) } }
+                        (ago(it.executed_ms)) span { "Cache key " code { (it.action.get(..12).unwrap_or_default()) } } @if !it.why.is_empty() { span { (origin(it)) } }
                     }
                 }
-                div.when { (counted(it.hits, "hit")) " " br; "Saved " (duration_text(it.saved_ms)) }
+                div.when { (counted(it.hits, "hit")) " " br; "saved " (duration_text(it.saved_ms)) }
             } } } }
         };
         Ok(Page { next: vec!["stead cache stats".to_owned()], ..Page::tab(name, "Cache", body) })

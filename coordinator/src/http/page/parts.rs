@@ -231,8 +231,8 @@ pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
                 div {
                     bdi.name { (it.name) }
                     p.facts {
-                        bdi { (it.suite) } bdi { "in " (it.job) }
-                        span title="Recent runs, oldest first: ✓ passed, ✗ failed, ↻ passed on retry" { @for result in it.history.chars() {
+                        bdi { (it.suite) } bdi { "Job: " (it.job) }
+                        span title="Recent runs, oldest first: ✓ passed, ✗ failed, ↻ passed on retry" { "History: " @for result in it.history.chars() {
                             @if result == 'F' { span.red { "✗" } } @else if result == 'R' { span.yellow { "↻" } } @else { span.green { "✓" } }
                         } }
                         @if !it.flaky.is_empty() { span.yellow { "Flaky: " (it.flaky) } }

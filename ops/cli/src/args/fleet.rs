@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::{Agent, Farm};
-use crate::verbs::examples;
+use crate::examples::examples;
 
 // `stead agent`: serving, or one of the verbs.
 #[derive(Args, Debug)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::Farm;
-use crate::verbs::examples;
+use crate::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Login {

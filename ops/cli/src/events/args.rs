@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::args::{Coordinated, Of};
-use crate::verbs::examples;
+use crate::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Forge {

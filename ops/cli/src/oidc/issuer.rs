@@ -13,9 +13,9 @@ use steading_proto::v1::oidc_client::OidcClient;
 use super::{ask, client};
 use crate::args::Farm;
 use crate::connect::in_doubt;
+use crate::examples::examples;
 use crate::exit::Failure;
 use crate::text::{self, clean, row};
-use crate::verbs::examples;
 use crate::{curl, given, out, pairs};
 
 #[derive(Args, Debug)]

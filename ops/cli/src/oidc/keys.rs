@@ -11,11 +11,11 @@ use steading_proto::v1::oidc_client::OidcClient;
 use super::{ask, client};
 use crate::args::Farm;
 use crate::connect::in_doubt;
+use crate::examples::examples;
 use crate::exit::Failure;
 use crate::out;
 use crate::out::tell_line;
 use crate::text::{self, clean, row};
-use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Keys {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::args::{Coordinated, Of};
-use crate::verbs::examples;
+use crate::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Project {
@@ -104,12 +104,12 @@ pub struct Settings {
     /// Maximum number of concurrent jobs; 0 for no limit (admin only)
     #[arg(long, value_name = "N")]
     pub slots: Option<u32>,
-    /// Reject new runs while more than this many jobs are queued; 0 for the default of 20,000
+    /// Reject new runs while at least this many jobs are queued; 0 for the default of 20,000
     /// (admin only)
     #[arg(long, value_name = "N")]
     pub queued: Option<u32>,
-    /// Maximum number of submissions, retries and cancellations per day; 0 for no project limit
-    /// (admin only)
+    /// Maximum number of submissions, retries and cancellations per day; 0 for the default
+    /// share of the farm's limit (admin only)
     #[arg(long, value_name = "N")]
     pub requests: Option<u32>,
     /// Maximum number of finished runs to retain; 0 for no project limit (admin only)

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::args::{Coordinated, Of};
+use crate::examples::examples;
 use crate::text::since_ms;
-use crate::verbs::examples;
 
 #[derive(Args, Debug)]
 pub struct Environment {

@@ -199,7 +199,10 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
         say("digest", release.digest.trim_start_matches("sha256:"));
         say("commit", &format!("{:.8} {}", release.commit, release.title));
         say("passed", &release.passed.join(", "));
-        say("not passed", &release.not_passed.join(", "));
+        if !release.not_passed.is_empty() {
+            let jobs = release.not_passed.join(", ");
+            say("other jobs", &format!("{jobs} (not finished, skipped or failed)"));
+        }
     }
     if it.release.as_ref().is_none_or(|release| release.commit != it.commit) {
         let name = if it.release.is_some() { "scripts" } else { "commit" };

@@ -50,7 +50,7 @@ pub(super) fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -
     let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
     let (name, why) = (clean(&job.name), clean(&job.state));
     Some(format!(
-        "no agent can run {jobs}, including `{name}` of {run}: {why}; see `stead \
+        "{jobs} cannot run on any agent; `{name}` of {run} is {why}; see `stead \
          explain{arguments} {run}`"
     ))
 }

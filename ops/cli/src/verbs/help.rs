@@ -1,18 +1,10 @@
-//! The layout of `stead --help`, and the examples at the end of each command's help.
+//! The layout of `stead --help`.
 //!
 //! clap prints subcommands as one list, so the grouped list is written into its help template.
 
 use std::fmt::Write as _;
 
 use clap::Command;
-
-/// Formats the examples for a command's `after_help`. A line that starts with `#` is a comment.
-///
-/// A test parses every `stead` command in them.
-macro_rules! examples {
-    ($($line:literal),+ $(,)?) => { concat!("Examples:", $("\n  ", $line),+) };
-}
-pub(crate) use examples;
 
 /// Every command, under the task that it belongs to.
 pub const GROUPS: [(&str, &[&str]); 9] = [
