@@ -206,7 +206,7 @@ pub enum Rejection {
         "the repository is not connected; connect it with `stead project add NAME --repository FORGE:OWNER/NAME`"
     )]
     RepositoryUnknown,
-    #[error("event not found; old events are deleted")]
+    #[error("event not found; see `stead events`, or write `request-N` for a deployment request")]
     EventUnknown,
     #[error("the event is finished and is not waiting for approval")]
     EventEnded,

@@ -54,7 +54,7 @@ notes! {
     started_and_not_repeated() => "the job had already started and is not retried automatically",
         was "it had begun, and is not repeated";
     deployment_not_repeated(message) =>
-        "{message}; deployments are not retried automatically: check what was deployed, then run `stead retry`",
+        "{message}; deployment not retried: check what was deployed, then run `stead retry`",
         was "{message}; a deploy is not repeated by itself: look at what it did, then `stead retry`";
     job_cancelled() => "the job was cancelled",
         was "it was cancelled";
@@ -157,8 +157,8 @@ notes! {
         "the run started before the farm supported environments; submit it again",
         was "its run began before the farm had environments: submit it anew";
     environment_not_added(name) =>
-        "environment `{name}` not found; a project manager can run `stead environment add '{name}'` \
-         (only runs submitted afterwards get its variables)",
+        "environment `{name}` not found; a project manager can create it with `stead environment apply`, \
+         or without rules with `stead environment add '{name}'`; then start a new run",
         was "environment `{name}` is not known, nor what guards it: who manages the project says \
              `stead environment add '{name}'`; only runs that are submitted later have its variables";
     invalid_name(what, max, more) =>
@@ -204,12 +204,12 @@ notes! {
         "{run} is for `{git_ref}`, but environment `{name}` accepts only {refs}",
         was "{run} is of `{git_ref}`, and `{name}` takes {refs}";
     trusted_run_required(name, run) =>
-        "environment `{name}` accepts only trusted runs, and {run} is not trusted; start it from a \
-         forge or from a client with the `vouch` permission",
+        "environment `{name}` accepts only trusted runs, and {run} is not trusted; start it with a \
+         push, or submit it as a client (not an admin) that has `vouch`",
         was "`{name}` takes trusted runs alone, and {run} is none: a forge, or a grant with `--vouch`, has to tell its ref";
     verified_run_required(name, run) =>
-        "environment `{name}` accepts only verified runs, and {run} is not verified; start it from a \
-         forge or from a client with the `vouch` permission",
+        "environment `{name}` accepts only verified runs, and {run} is not verified; start it with a \
+         push, or submit it as a client (not an admin) that has `vouch`",
         was "`{name}` has rules, and nobody vouches for the commit of {run}: a forge does, or a grant with `--vouch`";
     vouch_revoked(by, digest) =>
         "`{by}` no longer has the `vouch` permission; rebuild the release that it submitted, `{digest}`",

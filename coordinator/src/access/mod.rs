@@ -98,8 +98,8 @@ pub(crate) fn permit(
     // They see all projects, so this gives nothing away.
     if !is_there && caller.role == Role::Admin {
         return Err(Status::not_found(format!(
-            "project `{project}` not found: run `stead project add {project}` to create it, or \
-             `stead project list` to see all projects"
+            "project `{project}` not found: select one from `stead project list` with --project, \
+             or create it with `stead project add {project}`"
         )));
     }
     let rights = rights(state, caller, project.as_str()).filter(|_| is_there);

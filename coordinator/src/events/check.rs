@@ -275,7 +275,8 @@ fn workflows(state: &State, project: &Project, name: &str, all: &mut Findings) {
     }
     if state.workflows(name).next().is_none() {
         all.missing(format!(
-            "the default branch of {name} has no workflows: add one to .github/workflows"
+            "the default branch of {name} has no workflows: add one to .github/workflows, \
+             .gitea/workflows or .forgejo/workflows"
         ));
     }
     for it in state.workflows(name) {

@@ -93,6 +93,7 @@ impl Door {
             p { "On a machine where " code { "stead" } " is set up for this farm, run:" }
             pre { "stead web" @if let Some(to) = to { " " (to) } }
             p { "Then open the sign-in link that the command prints." }
+            p.quiet { "If you have no login yet, ask an admin for a join token and run " code { "stead login" } " first." }
         };
         Page { status: StatusCode::UNAUTHORIZED, ..Page::new("Sign in", body) }.respond(self, None)
     }

@@ -257,7 +257,7 @@ impl Link {
                         // Removed, or denied: it may go on for nothing until somebody looks.
                         if refused && !told {
                             told = true;
-                            tracing::error!(peer = self.peer, why = status.message(), "another coordinator refuses connections from this one");
+                            tracing::error!(peer = self.peer, why = status.message(), "peer.refuses");
                         }
                         tracing::trace!(peer = self.peer, why = status.message(), "peer.unreachable");
                     }

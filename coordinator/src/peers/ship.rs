@@ -58,11 +58,7 @@ pub(super) async fn send(
     let sent = stop.run_until_cancelled(try_send(&link, &me, &replica, message)).await;
     match &sent {
         Some(Ok(bytes)) => tracing::info!(peer, bytes, "snapshot.sent"),
-        Some(Err(status)) => tracing::warn!(
-            peer,
-            why = status.message(),
-            "cannot send a snapshot to another coordinator"
-        ),
+        Some(Err(status)) => tracing::warn!(peer, why = status.message(), "snapshot.not_sent"),
         None => (),
     }
     let shipped = match sent {
@@ -207,7 +203,7 @@ impl Peers {
             return Err(Status::aborted("the snapshot is truncated"));
         }
         self.replica.install_snapshot(incoming, message).await.map_err(|error| {
-            tracing::warn!(from, %error, "rejected a snapshot from another coordinator");
+            tracing::warn!(from, %error, "snapshot.refused");
             Status::aborted(error.to_string())
         })
     }

@@ -49,7 +49,8 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let args = args.with_environment(variable);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
         Failure::usage(
-            "no coordinator specified\n  hint: pass --coordinator or set STEADING_COORDINATOR",
+            "no coordinator specified\n  hint: pass --coordinator or set STEADING_COORDINATOR; \
+             an agent does not read context files",
         )
     })?;
     let endpoints = Endpoint::read_all(coordinator)?;

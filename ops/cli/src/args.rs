@@ -83,7 +83,7 @@ pub struct Submission {
     /// Project that the run belongs to
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     pub project: String,
-    /// Stream the full log of every job
+    /// Stream the full log of every job, as `stead submit --wait` always does
     #[arg(long, short)]
     pub verbose: bool,
     /// Print the run's result as JSON on stdout, and all other output on stderr

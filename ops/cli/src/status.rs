@@ -366,7 +366,7 @@ fn problems(
         found.push(format!(
             "agents not connected: {names}{more}; restart `stead agent` on those machines, unless \
              `stead deny --list` shows the agent. If an agent is gone permanently, run `stead \
-             agent remove NAME`; its name cannot be reused"
+             agent remove NAME`; its name cannot be reused; see ops/runbooks/agent.md"
         ));
     }
     // One that is cordoned for it is seen to.
@@ -452,7 +452,7 @@ mod tests {
                  machine, address and clock; see ops/runbooks/voter-missing.md",
                 "agents not connected: two; restart `stead agent` on those machines, unless `stead \
                  deny --list` shows the agent. If an agent is gone permanently, run `stead agent \
-                 remove NAME`; its name cannot be reused",
+                 remove NAME`; its name cannot be reused; see ops/runbooks/agent.md",
             ]
         );
         let mut new = member(4, 5);

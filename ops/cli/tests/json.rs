@@ -88,7 +88,8 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
 
     let unknown = ask("runs --project nope", 2)[0]["error"].to_string();
     assert!(
-        unknown.starts_with("\"project `nope` not found: run `stead project add nope"),
+        unknown.starts_with("\"project `nope` not found: ")
+            && unknown.contains("create it with `stead project add nope"),
         "{unknown}"
     );
     let unknown = &ask("watch 9", 2)[0];

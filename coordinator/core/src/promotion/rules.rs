@@ -356,7 +356,7 @@ impl State {
                     " (one more than usual, because the commit's author is unknown)".to_owned()
                 }
                 Some(author) => format!(
-                    " (one more than usual, because the commit's author, `{author}`, is not registered with `stead person add`)"
+                    " (one more than usual, because the commit's author, `{author}`, is unknown; an admin can register the author with `stead person add`)"
                 ),
                 None => String::new(),
             };

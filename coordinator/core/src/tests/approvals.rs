@@ -88,7 +88,7 @@ fn an_author_who_is_nobody_costs_one_vote_more() {
         "1s admit R1 ship(to=production,author=mail:who) trust=trusted by=ci
          2s approve 1 by=ada
          2s approve 1 by=bo          -> nothing
-         2s show wait job-1 agent-1  -> request-1 to deploy to `production`: 2 of 3 required approvals (one more than usual, because the commit's author, `mail:who`, is not registered with `stead person add`)
+         2s show wait job-1 agent-1  -> request-1 to deploy to `production`: 2 of 3 required approvals (one more than usual, because the commit's author, `mail:who`, is unknown; an admin can register the author with `stead person add`)
          2s approve 1 by=cy          -> dispatch",
     );
 }

@@ -341,9 +341,7 @@ impl Farm {
             )?;
         }
         let name = context::CONTEXT;
-        out::line(format_args!(
-            "to use this farm for all commands, run `export {name}={context}`"
-        ))?;
+        out::line(format_args!("to use this farm in this shell, run `export {name}={context}`"))?;
         out::line("to submit a workflow, run this command in its repository:")?;
         out::line(format_args!("stead submit --wait --context {context}"))
     }

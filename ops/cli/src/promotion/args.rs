@@ -21,7 +21,7 @@ pub enum EnvironmentVerb {
     /// List environments with their live releases and pending deployment requests
     #[command(after_help = examples!["stead environment list --project web"])]
     List,
-    /// Show an environment's rules, pending requests and deployment history
+    /// Show an environment's rules, pending requests and history of releases
     #[command(after_help = examples!["stead environment show production --project web"])]
     Show {
         /// Environment name

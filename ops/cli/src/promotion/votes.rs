@@ -51,7 +51,8 @@ pub(crate) async fn vote(
     if meant.is_empty() {
         return Err(Failure::usage(format!(
             "project `{0}` has no request to {verb} that matches {what}\n  \
-             hint: `stead environment list --project {0}` lists the open requests",
+             hint: `stead environment list --project {0}` lists its open requests; --project \
+             selects another project",
             of.project
         )));
     }
@@ -109,6 +110,7 @@ pub(crate) async fn vote(
             None if it.kind == "change" && said == Wire::Approve => {
                 format!("is approved: {}", it.rules)
             }
+            None if said == Wire::Reject => "is rejected".to_owned(),
             None => "is closed".to_owned(),
         };
         match of.json {

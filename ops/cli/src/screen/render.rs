@@ -263,7 +263,7 @@ pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
     line
 }
 
-/// Of each cached step that succeeded by running again, why: `step 2 Link: executed again, because …`, or
+/// Of each cached step that succeeded by running again, why: `step 2 Link: cache miss: …`, or
 /// `not cached: …`.
 pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
     let again = |step: &&StepResult| step.cacheable && step.outcome == "success";
