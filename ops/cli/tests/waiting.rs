@@ -39,13 +39,13 @@ fn status_names_a_job_whose_only_agent_is_cordoned_or_has_left() {
     team.run("submit p.yml --wait").ended(0);
     team.run("agent cordon one").ended(0);
     team.run("submit p.yml").ended(0);
-    team.run("status").ended(3).said("`a` of run-2: waiting: all matching agents are cordoned");
+    team.run("status").ended(3).said("`a` of run-2 is waiting: all matching agents are cordoned");
     terminate(pid);
     agent.wait_with_output().unwrap();
 
     team.run("status")
         .ended(3)
-        .said("`a` of run-2: waiting: all matching agents have left the farm: one");
+        .said("`a` of run-2 is waiting: all matching agents have left the farm: one");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn status_names_a_job_that_no_agent_can_take_behind_many_runs_that_wait_their_tu
 
     let said = team.run("status");
     assert!(
-        said.out.contains("of run-22: waiting: no agent has label")
+        said.out.contains("of run-22 is waiting: no agent has label")
             || said.err.contains("timed out before checking"),
         "{said}"
     );
