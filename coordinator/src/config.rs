@@ -32,18 +32,19 @@ pub struct Config {
     /// Size of each write-ahead log segment, in bytes (128 KiB to 1 GiB). Segments are
     /// preallocated, so that appends do not change file metadata.
     pub segment_bytes: u64,
-    /// Maximum size of the local blob store, in bytes (at least 64 MiB). The least recently used
-    /// blobs are evicted first. If this exceeds the disk's size minus `disk_low_bytes`, the limit
-    /// is three quarters of that space instead.
+    /// Maximum total size of the blobs (sources, logs, artifacts and cached files) on the
+    /// coordinator's own disk, in bytes (at least 64 MiB). The least recently used blobs are
+    /// evicted first. If the value exceeds the usable space (the disk's size minus
+    /// `disk_low_bytes`), the coordinator uses three quarters of the usable space as the limit.
     pub store_bytes_max: u64,
     /// Memory for blobs being uploaded or downloaded over TLS, in bytes (at least 64 MiB).
     /// Transfers that do not fit wait until memory is free.
     pub transfer_bytes_max: u64,
-    /// Set if clients write source trees directly into this coordinator's store. The coordinator
-    /// then skips checking that each submitted tree is complete.
+    /// Skips the check that all source files of a submitted run have been uploaded. Intended for
+    /// `stead run`, which writes the files directly into its built-in coordinator's storage.
     pub sources_are_local: bool,
-    /// Number of finished runs to retain. The oldest runs are deleted first. The default is also
-    /// the maximum.
+    /// Number of finished runs to retain. The oldest runs are deleted first. You can lower this
+    /// number, but cannot raise it above the default.
     pub finished_runs_kept: usize,
     /// Your own certificate authority (CA). If unset, the coordinator creates a CA on its first
     /// start.
@@ -51,25 +52,28 @@ pub struct Config {
     pub ca: Option<GivenCa>,
     /// Free disk space, in bytes, below which the coordinator gives up leadership and rejects new
     /// runs. Below one eighth of this value, the coordinator stops. 0 disables the check. If unset,
-    /// the two thresholds are 10% of the disk (at most 4 GiB) and 2% of the disk (at most 512 MiB).
+    /// the coordinator gives up leadership and rejects runs below 10% of the disk (at most 4 GiB),
+    /// and stops below 2% (at most 512 MiB).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_bytes: Option<u64>,
-    /// Size of the ballast file, in bytes (at most 16 GiB). A coordinator whose disk is full
-    /// deletes this file so that it can start and compact its log. 0 disables the file.
+    /// Size of the ballast file, a placeholder that reserves disk space, in bytes (at most 16 GiB).
+    /// If the disk is full, the coordinator deletes this file to free enough space to start and
+    /// compact its write-ahead log. 0 disables the file.
     pub ballast_bytes: u64,
     /// How long a job stays queued when no registered agent could ever run it, in milliseconds.
-    /// After that, the job fails with class `config`. The reason for the wait is reported
-    /// immediately.
+    /// After that, the job fails with the failure class `config`. Users can see why the job is
+    /// waiting from the start, without waiting for this timeout.
     pub unplaceable_ms: u64,
-    /// How long an agent can stay disconnected before the farm treats it as permanently gone, in
-    /// milliseconds.
+    /// How long an agent can stay disconnected before the farm treats it as gone, in milliseconds.
+    /// An agent that reconnects later registers again.
     pub agent_away_ms: u64,
-    /// Directory or bucket that durably stores blobs and cached action results. Required for more
-    /// than one coordinator. If unset, the coordinator keeps this data in `data_dir`.
+    /// Directory or bucket that durably stores sources, logs, artifacts and the cached results of
+    /// steps and build tools. Required for more than one coordinator. If unset, the coordinator
+    /// keeps this data in `data_dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object_store: Option<ObjectStore>,
-    /// How long a cached action result stays in the object store after its last use, in
-    /// milliseconds (at least two days).
+    /// How long the cached result of a step or build tool stays in the object store after its last
+    /// use, in milliseconds (at least two days).
     pub results_kept_ms: u64,
     /// Disables the leader's daily garbage collection of the object store. Garbage is then
     /// collected only when you run `stead cache gc --delete`.
@@ -80,23 +84,23 @@ pub struct Config {
     pub backup_store: Option<ObjectStore>,
     /// Interval between automatic backups, in milliseconds (one second to one day).
     pub backup_period_ms: u64,
-    /// Path to an RSA public key in PEM format. Each automatic backup then includes the farm's
-    /// secrets encryption key, encrypted with this public key. Requires `backup_store`.
+    /// Path to an RSA public key in PEM format. If set, each automatic backup includes the key that
+    /// decrypts the farm's secrets, itself encrypted with this public key. Requires `backup_store`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key_file: Option<PathBuf>,
     /// How long an upgrade can still be rolled back after the last coordinator is upgraded, in
-    /// milliseconds. After that, the upgrade is committed automatically.
+    /// milliseconds. After that, the upgrade automatically becomes permanent.
     pub upgrade_grace_ms: u64,
-    /// Price of one slot for one hour, by pool name. Use the same currency for all pools.
+    /// Hourly price of one slot (an agent's capacity for one job), as a map from agent pool name to
+    /// price. Use the same currency for all pools.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slot_hour_prices: BTreeMap<String, serde_json::Number>,
     /// Monthly spending cap, by project name. Once a project's jobs have cost this much in a month,
     /// its new runs are rejected. Requires `slot_hour_prices`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub monthly_caps: BTreeMap<String, serde_json::Number>,
-    /// Address at which other coordinators reach this coordinator. If unset, the previously
-    /// advertised address is used. A coordinator that has never had an address cannot be part of a
-    /// larger cluster.
+    /// Address at which other coordinators reach this coordinator. If unset, `stead coordinator`
+    /// uses its first `--listen` address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     /// Addresses of coordinators in the cluster to join. Used only when the data directory is
@@ -104,35 +108,37 @@ pub struct Config {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
     /// Join token that the coordinator exchanges for a certificate, if the cluster requires
-    /// certificates. Never printed.
+    /// certificates. The coordinator never prints this value.
     #[serde(skip_serializing)]
     pub join_token: Option<String>,
     /// Find the other coordinators through the object store when the data directory is empty, or
-    /// create the farm if there is none. This lets all coordinators start with the same settings.
-    /// Requires `object_store`.
+    /// create the farm if it does not exist yet. This lets all coordinators start with the same
+    /// settings. Requires `object_store`.
     pub discover: bool,
     /// Allow a coordinator with an empty data directory to create a new farm although the object
     /// store already contains another farm's data.
     pub another_farm: bool,
-    /// Kubernetes settings for pools, whose agent pods the leader creates and deletes. If unset,
-    /// you start agents yourself.
+    /// Kubernetes settings for autoscaling pools of agents. If set, the leader creates and deletes
+    /// agent pods as needed. If unset, you start agents yourself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pools: Option<PoolsSetting>,
     /// Issuer URL for the identity tokens (OIDC) of jobs. The public signing keys must be published
     /// at this URL. If unset, jobs get no identity tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// URL at which browsers and forges reach the farm, as `https://HOST[:PORT]`. If unset, there
-    /// is no web UI and no webhooks are created on forges.
+    /// URL at which browsers and forges (GitHub, Gitea or Forgejo) reach the farm, as
+    /// `https://HOST[:PORT]`. If unset, `stead coordinator` uses its `--http` address. Without
+    /// either, there is no web UI and the farm creates no webhooks on forges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_url: Option<String>,
-    /// Hosts that project managers can use for notification webhooks: `HOST[:PORT]` for HTTPS, or
-    /// `http://HOST[:PORT]`. Admins can use any host.
+    /// Hosts to which project managers (users with the `manage` permission) can point notification
+    /// webhooks: `HOST[:PORT]` for HTTPS, or `http://HOST[:PORT]`. Admins can use any host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notify_hosts: Vec<String>,
-    /// How long a commit status request that got no response may still reach the forge, in
-    /// milliseconds (at most one hour). After that, the final status is sent again in case the
-    /// delayed request overwrote it.
+    /// How long to wait before sending a final commit status again after an earlier status request
+    /// to the forge got no response, in milliseconds (at most one hour). The unanswered request
+    /// could arrive late and overwrite the final status, so this value should cover the longest
+    /// such delay.
     pub status_in_doubt_ms: u64,
     /// It is a person's own machine, with one run at a time.
     #[serde(skip)]
@@ -160,8 +166,8 @@ pub struct GivenCa {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolsSetting {
-    /// Kubernetes namespace that contains the PodTemplates, their pods, and the Secret with the
-    /// agents' join token.
+    /// Kubernetes namespace that contains the PodTemplates that define the pools, the agent pods,
+    /// and the Secret with the agents' join token.
     pub namespace: String,
     /// URL of the Kubernetes API server, as `https://HOST:PORT`. If unset, the coordinator uses the
     /// Kubernetes cluster in which it runs.

@@ -8,8 +8,8 @@ use crate::{events, promotion};
 
 #[derive(Args, Debug)]
 pub struct Approve {
-    /// Deployment request (request-7), run (run-7, for all of its requests), or event number from
-    /// `stead events`
+    /// What to approve: a deployment request (request-7), all deployment requests of a run (run-7),
+    /// or an event by its number from `stead events`
     #[arg(value_name = "REQUEST|RUN|EVENT")]
     pub what: String,
     /// Only proceed if the request or event is for this commit (a SHA or SHA prefix)

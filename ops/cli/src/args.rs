@@ -52,8 +52,8 @@ pub struct Submission {
     pub jobs: Vec<String>,
     /// Run only the matrix jobs that have this value (repeatable)
     ///
-    /// Jobs whose matrix does not have KEY are not filtered. Use `a.b` for the field `b` of the
-    /// object `a`.
+    /// Jobs whose matrix does not have KEY still run. If the matrix value `a` is an object, use the
+    /// KEY `a.b` to match its field `b`.
     #[arg(long, value_name = "KEY=VALUE")]
     pub matrix: Vec<String>,
     /// Set a secret; without =VALUE, read it from the environment variable KEY (repeatable)
@@ -102,9 +102,11 @@ impl Submission {
 pub struct Run {
     #[command(flatten)]
     pub submission: Submission,
-    /// Event to simulate [default: push, or else an event from the workflow's `on:`]
+    /// Event to simulate [default: push; if the workflow does not run on push, one of the events in
+    /// its `on:`]
     ///
-    /// If you do not name a workflow, the event also selects one. With --event or --changed, the
+    /// If you do not name a workflow, and the default workflow does not run on this event but
+    /// exactly one other workflow does, that workflow is used. With --event or --changed, the
     /// workflow runs only if its `on:` filters match.
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
@@ -140,17 +142,18 @@ pub struct Submit {
     pub farm: Farm,
     /// Event name for `github.event_name` [default: push]
     ///
-    /// A workflow whose only triggers are `workflow_dispatch` or `workflow_call` defaults to that
-    /// event instead. The workflow runs even if its `on:` filters do not match.
+    /// If the workflow runs only on `workflow_dispatch` or `workflow_call`, the default is that
+    /// event instead of push. The workflow runs even if its `on:` filters do not match.
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
     /// JSON file with the event payload (`github.event`)
     #[arg(long, value_name = "FILE")]
     pub event_payload: Option<PathBuf>,
-    /// Limit the run to this trust level
+    /// Limit the run to this trust level, which determines the secrets, agents and caches that it
+    /// can use
     ///
-    /// This option can lower the trust level that the event and your permissions give the run, but
-    /// cannot raise it.
+    /// By default, the run's event, its ref and your permissions determine the level: trusted,
+    /// regular or untrusted. This option can lower the level, but cannot raise it.
     #[arg(long, value_name = "LEVEL")]
     pub trust: Option<Trust>,
     /// Stream logs until the run ends, and exit with the run's result
@@ -161,7 +164,8 @@ pub struct Submit {
     /// Each artifact goes into a subdirectory with the artifact's name.
     #[arg(long, value_name = "DIR", requires = "wait")]
     pub artifacts: Option<PathBuf>,
-    /// Directory for the upload cache [default: the source directory]
+    /// Directory for the upload cache, which avoids uploading the same Git history again [default:
+    /// the source directory]
     ///
     /// The cache is stored in DIR/.steading/state and speeds up later submissions of the same
     /// repository. Use this option if each build starts from a fresh checkout.
@@ -172,9 +176,10 @@ pub struct Submit {
 /// How far a run is believed at most.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Trust {
-    /// A regular run, even if you have the `vouch` permission
+    /// A regular run, even if your `vouch` permission would otherwise make the run trusted
     Own,
-    /// An untrusted run, as for a fork: no project secrets, separate agents and cache
+    /// An untrusted run, like a pull request from a fork: it gets no project secrets, and uses
+    /// separate agents and a separate cache
     Foreign,
 }
 
@@ -183,7 +188,7 @@ pub enum Trust {
 pub struct Coordinated {
     #[command(flatten)]
     pub farm: Farm,
-    /// Use this `stead run` state directory instead of a farm
+    /// Use the local state that `stead run` stored in this directory, instead of a farm
     ///
     /// If no farm is specified, commands that inspect runs look for .steading/state in the current
     /// directory and its parents.
@@ -299,7 +304,7 @@ pub struct Logs {
     pub attempt: Option<u32>,
     /// Keep printing output until the jobs finish
     ///
-    /// For a job that calls a reusable workflow, the command continues until the run ends.
+    /// If JOB calls a reusable workflow, the command keeps running until the whole run ends.
     #[arg(long, short)]
     pub follow: bool,
     #[command(flatten)]
@@ -335,8 +340,8 @@ pub struct Runs {
     pub limit: u32,
     /// List only this project's runs
     ///
-    /// On a farm, the default is $STEADING_PROJECT if it is set. Otherwise the command lists the
-    /// runs of all projects that you can read.
+    /// Without this option, the command lists the runs of all projects that you can read. On a
+    /// farm, setting $STEADING_PROJECT has the same effect as this option.
     #[arg(long, value_name = "NAME")]
     pub project: Option<String>,
     /// Print one JSON object per line
@@ -356,7 +361,8 @@ pub struct Cancel {
     pub reason: String,
     /// Also stop or skip jobs and steps with `if: always()`
     ///
-    /// A deployment job still gets its five-minute grace period.
+    /// In a running deployment job (a job with an `environment`), steps with `if: always()` still
+    /// get up to five minutes to finish.
     #[arg(long)]
     pub force: bool,
     /// Print the result as a JSON object
@@ -388,8 +394,9 @@ pub struct Retry {
     pub run: Option<String>,
     /// Allow the retry to repeat a deployment that already succeeded
     ///
-    /// Without this option, the retry is refused if it would re-run a successful job that has an
-    /// `environment` and does not depend on a job that made the run fail.
+    /// A retry also re-runs dependent jobs, which can include a successful deployment (a job with
+    /// an `environment`). Without this option, such a retry is refused, unless the deployment
+    /// depends on a job that made the run fail.
     #[arg(long)]
     pub redeploy: bool,
     /// Print the result as a JSON object

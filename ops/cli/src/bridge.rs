@@ -54,16 +54,16 @@ enum Verb {
     Github(Set),
     /// Create or update a runner bridge for Forgejo 15 or later
     ///
-    /// A bridge runs each waiting job that has one of the bridge's labels in `runs-on` on the farm.
-    /// When you update a bridge, options that you omit keep their values.
+    /// When a job on the server has one of the bridge's labels in `runs-on`, the bridge runs that
+    /// job on the farm. When you update a bridge, options that you omit keep their values.
     #[command(after_help = examples![
         "stead bridge forgejo https://git.example.com/acme --key token.txt",
     ])]
     Forgejo(Set),
     /// Create or update a runner bridge for Gitea 1.25 or later
     ///
-    /// A bridge runs each waiting job that has one of the bridge's labels in `runs-on` on the farm.
-    /// When you update a bridge, options that you omit keep their values.
+    /// When a job on the server has one of the bridge's labels in `runs-on`, the bridge runs that
+    /// job on the farm. When you update a bridge, options that you omit keep their values.
     #[command(after_help = examples![
         "stead bridge gitea https://git.example.com/acme --key token.txt",
         "# Offer a label for spot machines and a label for agents with a GPU",
@@ -72,8 +72,8 @@ enum Verb {
     Gitea(Set),
     /// Upload or update the official runner software that a bridge starts
     ///
-    /// GitHub rejects a runner about 30 days after a newer version is released, so upload each new
-    /// release.
+    /// GitHub stops accepting a runner version about 30 days after the next version is released, so
+    /// upload each new release.
     #[command(after_help = examples!["stead bridge runner acme actions-runner-linux-x64.tar.gz"])]
     Runner {
         /// Bridge name
@@ -87,8 +87,8 @@ enum Verb {
     List,
     /// Remove a bridge
     ///
-    /// The bridge stops accepting jobs. After its running jobs finish, its labels are removed from
-    /// GitHub, Gitea or Forgejo.
+    /// The bridge stops accepting jobs. After its running jobs finish, the farm unregisters the
+    /// bridge's runners and their labels from GitHub, Gitea or Forgejo.
     #[command(after_help = examples!["stead bridge remove acme"])]
     Remove {
         /// Bridge name
@@ -98,8 +98,8 @@ enum Verb {
 
 #[derive(Args, Debug)]
 struct Set {
-    /// Web URL of the organization or repository to run jobs for; with Forgejo and Gitea, the
-    /// server's URL also works
+    /// Web URL of the organization or repository to run jobs for; on Forgejo and Gitea, pass the
+    /// server's own URL to run jobs for the whole server
     url: String,
     /// File with an access token that can manage runners, or with the GitHub App's private key; `-`
     /// reads stdin
@@ -109,26 +109,29 @@ struct Set {
     /// an access token
     #[arg(long, value_name = "ID")]
     app: Option<String>,
-    /// Official runner software, as for `stead bridge runner`; required for GitHub
+    /// Official runner software: GitHub's `actions-runner-linux-*.tar.gz` archive or its unpacked
+    /// directory, or the Forgejo or Gitea runner binary; required for GitHub
     ///
     /// Without this option, the farm executes Forgejo and Gitea jobs itself, which lets a job
     /// restart elsewhere if its machine is lost.
     #[arg(long, value_name = "FILE")]
     runner: Option<PathBuf>,
-    /// Project whose runs, cache, limits and costs the jobs belong to [default: default]
+    /// Project in which the bridge's jobs run; they use its cache and count toward its limits and
+    /// costs [default: default]
     #[arg(long, value_name = "NAME", env = "STEADING_PROJECT")]
     project: Option<String>,
     /// Bridge name [default: the last segment of the URL]
     #[arg(long)]
     name: Option<String>,
-    /// Labels that workflows use in `runs-on`, comma-separated [default: NAME,NAME-spot]
+    /// Labels that workflows use in `runs-on`, comma-separated [default: NAME,NAME-spot, where NAME
+    /// is the bridge's name]
     ///
     /// Each label has the form LABEL[=spot|on-demand][+AGENT_LABEL]..., where each AGENT_LABEL is a
-    /// label that the agent must have. A label that ends in `-spot` defaults to `spot`, and any
-    /// other to `on-demand`.
+    /// label that the agent must have. If you omit `=spot` and `=on-demand`, a label that ends in
+    /// `-spot` is a spot label, and any other label is an on-demand label.
     ///
-    /// Jobs with a spot label prefer spot machines and are re-run if the machine is lost. Other
-    /// jobs never run on spot machines and never run twice.
+    /// Jobs with a spot label prefer spot machines and are re-run if the machine is lost. Jobs with
+    /// an on-demand label never run on spot machines and never run twice.
     #[arg(long, value_name = "LABEL,...", value_delimiter = ',')]
     labels: Vec<String>,
     /// Maximum number of concurrent runners [default: 100]

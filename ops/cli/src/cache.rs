@@ -28,15 +28,16 @@ pub struct Cache {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show the number and size of blobs and cached results per project (admin only)
+    /// Show the number and size of blobs (stored files) and the number of cached results, per
+    /// project (admin only)
     #[command(after_help = examples!["stead cache stats"])]
     Stats(Survey),
     /// Preview garbage collection, or run it with --delete (admin only)
     ///
     /// Garbage collection deletes cached results that have not been used for 30 days. It also marks
-    /// blobs that no run, result or cache entry references. A later collection deletes a marked
-    /// blob after at least a day, unless the blob has been requested since. The leader collects
-    /// garbage automatically once a day.
+    /// for deletion the blobs (stored files) that no run, cached result or cache entry references.
+    /// A collection at least a day later deletes the marked blobs, except those that were requested
+    /// in the meantime. The farm collects garbage automatically once a day.
     #[command(after_help = examples![
         "# Show what would be deleted",
         "stead cache gc",
@@ -50,10 +51,15 @@ enum Verb {
         #[command(flatten)]
         survey: Survey,
     },
-    /// Check that every blob referenced by a run, result or cache entry exists (admin only)
+    /// Check that the farm still has every blob (stored file) that a run, cached result or cache
+    /// entry references (admin only)
     ///
-    /// Exits with code 3 if a blob is missing or corrupt. On a farm without an object store, cached
-    /// results are not checked, and blobs that may have been evicted are only counted.
+    /// Exits with code 3 if a blob is missing or corrupt.
+    ///
+    /// On a farm without an object store, cached results are not checked. Such a farm also evicts
+    /// old blobs to free disk space, so a missing blob is an error only if a release or an
+    /// unfinished run needs it. Other missing blobs are reported as "evicted or lost" and do not
+    /// affect the exit code.
     #[command(after_help = examples![
         "stead cache verify",
         "# Also detect corrupt blobs",
@@ -78,11 +84,13 @@ enum Verb {
         "stead cache forget --project web --key npm-linux- --delete",
     ])]
     Forget(forget::Forget),
-    /// Distrust an agent's cache writes, and list the affected jobs and artifacts (admin only)
+    /// Stop using the cache entries that an agent wrote, and list the jobs and artifacts that may
+    /// be affected (admin only)
     ///
-    /// The step results, `actions/cache` entries and build tool entries that the agent wrote after
-    /// --since become cache misses in every project, and the agent cannot write new ones. The agent
-    /// still receives jobs and their secrets; run `stead agent remove` to stop that.
+    /// In every project, the cache entries that the agent wrote after the --since time become cache
+    /// misses. This covers step results, `actions/cache` entries and build tool entries. The agent
+    /// also cannot write new entries. The agent still receives jobs and their secrets; run `stead
+    /// agent remove` to stop that.
     ///
     /// Without --agent, this command lists the quarantined agents.
     #[command(after_help = examples![

@@ -54,7 +54,8 @@ enum Verb {
         /// Coordinator ID, as listed by `stead cluster status`
         #[arg(value_name = "ID")]
         replica: u64,
-        /// Remove the coordinator even if no other can replace it, leaving an even number of voters
+        /// Remove the coordinator even if that leaves an even number of voting coordinators,
+        /// because no non-voting coordinator is ready to take its place
         #[arg(long)]
         force: bool,
     },
@@ -70,10 +71,11 @@ enum Verb {
         #[arg(value_name = "ID")]
         replica: Option<u64>,
     },
-    /// Commit an upgrade now instead of after a day; this cannot be undone
+    /// Make an upgrade of the coordinators permanent now, instead of automatically after a day;
+    /// this cannot be undone
     ///
-    /// Committing enables the features of the version that all coordinators now run. Older versions
-    /// can no longer start afterwards.
+    /// Run this command after all coordinators have been upgraded, to enable the new version's
+    /// features. Afterward, a coordinator can no longer start with an older version.
     #[command(after_help = examples!["stead cluster commit-upgrade"])]
     CommitUpgrade,
     /// Let jobs start on a farm that is paused after `stead restore`

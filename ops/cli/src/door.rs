@@ -60,20 +60,23 @@ pub struct Door {
     /// Project whose cache to serve
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     project: String,
-    /// Loopback address to listen on; clients authenticate with the token that --lines prints
+    /// Loopback address to listen on; build tools authenticate with a token, which is part of the
+    /// settings that --lines prints
     #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
     listen: SocketAddr,
-    /// Write to the trusted cache, which all runs and users read [default: write to your personal
-    /// cache]
+    /// Write to the project's trusted cache, which all of its runs and users read [default: write
+    /// to a personal cache that only you read]
     ///
-    /// Use this option on a CI server while it builds a trusted ref. It requires the `vouch`
-    /// permission (`stead grant add --vouch`). The proxy then only accepts settings that were
-    /// printed with both --trusted and --lines.
+    /// Use this option on a CI server while it builds one of the project's trusted refs, such as
+    /// main. The option requires the `vouch` permission (`stead grant add --vouch`). Configure
+    /// build tools with the output of `stead door --trusted --lines TOOL`: a trusted proxy rejects
+    /// tools whose settings were printed without --trusted.
     #[arg(long)]
     trusted: bool,
     /// Print the settings that point this build tool at the cache proxy, and exit
     ///
-    /// Inside a job, the settings point at the job's own cache proxy.
+    /// If you run this command in a workflow step, the settings point at the cache proxy that
+    /// Steading provides for that job.
     #[arg(long, value_name = "TOOL", value_parser = PossibleValuesParser::new(TOOLS.iter().map(|it| it.name)))]
     lines: Option<String>,
     /// Directory for the proxy's local cache [default: under ~/.cache/steading/door]

@@ -50,14 +50,15 @@ pub struct Search {
 
 #[derive(Args, Debug)]
 pub struct Tests {
-    /// Show the tests of this run, such as run-7 or 7 [default: the latest runs of a branch]
+    /// Show the tests of this run, such as run-7 or 7 [default: the latest runs of the branch that
+    /// --ref selects]
     ///
     /// Each test's history comes from the runs before this one.
     run: Option<String>,
     /// Show the tests of this branch or full ref
     ///
-    /// The default is the project's first trusted ref that has test results, or else the ref of the
-    /// latest run.
+    /// The default is the first of the project's trusted refs (usually the default branch) that has
+    /// test results, or else the ref of the latest run.
     #[arg(long = "ref", value_name = "REF", conflicts_with = "run")]
     git_ref: Option<String>,
     #[command(flatten)]

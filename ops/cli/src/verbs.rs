@@ -44,8 +44,9 @@ pub struct Cli {
 pub enum Verb {
     /// Run a workflow on this machine
     ///
-    /// Needs no farm. Jobs run as your user on a snapshot of the source directory, including
-    /// uncommitted changes. Logs, artifacts and cached steps are stored in .steading/state.
+    /// Needs no farm (a Steading installation with coordinators and agents). Jobs run as your user
+    /// on a snapshot of the source directory, including uncommitted changes. Logs, artifacts and
+    /// cached step results are stored in .steading/state.
     ///
     /// Exit codes: 0 success, 1 the run failed or was cancelled, 2 usage error or invalid workflow,
     /// 3 infrastructure failure, 130 interrupted.
@@ -69,8 +70,8 @@ pub enum Verb {
     Lint(args::Lint),
     /// Check which job features this machine supports
     ///
-    /// Checks Git, Node.js, Docker, Podman, the sandbox for cached steps and cgroups, and suggests
-    /// a fix for each missing feature. Exits with 0 even if features are missing.
+    /// Checks for Git, Node.js, Docker, Podman, cgroups, and the sandbox that isolates cached
+    /// steps. Suggests a fix for each missing feature. Exits with 0 even if features are missing.
     #[command(after_help = examples!["stead doctor"])]
     Doctor(crate::doctor::Doctor),
     /// Evaluate a workflow expression
@@ -117,8 +118,9 @@ pub enum Verb {
     Agents(args::Agents),
     /// Show the monthly cost of each project
     ///
-    /// Costs are estimated from job durations and the machine prices in the coordinator's config
-    /// file. The cost of idle slots is listed separately.
+    /// Costs are estimated from job durations and the prices in `slot_hour_prices` in the
+    /// coordinator's config file. The cost of idle slots (agent capacity that no job used) is
+    /// listed separately.
     #[command(after_help = examples!["stead cost", "stead cost 2026-11"])]
     Cost(crate::cost::Cost),
     /// Run a workflow from this directory on a farm
@@ -169,7 +171,7 @@ pub enum Verb {
         "stead cancel run-7 --force",
     ])]
     Cancel(args::Cancel),
-    /// Explain why jobs are waiting, failed or missed the cache
+    /// Explain why a job is waiting, has failed or missed the cache
     ///
     /// Shows each job's current state or result, its earlier attempts, which steps were cached, and
     /// the reason for each cache miss.
@@ -185,8 +187,9 @@ pub enum Verb {
     /// also run again. On a farm, the command returns immediately; follow the run with `stead
     /// watch`.
     ///
-    /// Of the local runs, only the latest can be retried. It runs in the foreground with its
-    /// original options, except --actions and --node, which you must pass again.
+    /// Without a farm, you can retry only the latest run that `stead run` started. The retry runs
+    /// in the foreground with that run's original options, except --actions and --node, which you
+    /// must pass again.
     #[command(after_help = examples![
         "stead retry run-7",
         "# Retry the latest local run",
@@ -226,9 +229,11 @@ pub enum Verb {
     Events(crate::events::Events),
     /// Approve a deployment, or a pull request from a fork
     ///
-    /// Given a deployment request or a run, records your approval of the deployment. Given an event
-    /// number from `stead events`, allows a pull request from a fork to run, or retries an event
-    /// that failed.
+    /// To approve a deployment, pass the ID of its deployment request or of its run. A job opens a
+    /// deployment request when it is ready to deploy to an environment.
+    ///
+    /// To let a pull request from a fork run, pass its event number from `stead events`. If you
+    /// pass the number of an event that failed to start its runs, the farm tries that event again.
     #[command(after_help = examples![
         "stead approve request-7 --project web",
         "stead approve request-7 --project web --reject 'smoke test failed'",
@@ -236,10 +241,11 @@ pub enum Verb {
         "stead approve 12 --project web",
     ])]
     Approve(crate::approve::Approve),
-    /// Start a workflow of a connected repository manually
+    /// Manually start a workflow in a project's repository
     ///
-    /// The workflow must have `on: workflow_dispatch`. The farm fetches the source from the
-    /// repository; to run local files instead, use `stead submit`.
+    /// The workflow must have `on: workflow_dispatch`. The farm fetches the source from the GitHub,
+    /// Gitea or Forgejo repository that is connected to the project; to run local files instead,
+    /// use `stead submit`.
     #[command(after_help = examples![
         "stead dispatch nightly.yml --project web",
         "stead dispatch deploy --project web --ref main --input region=eu",
@@ -258,8 +264,8 @@ pub enum Verb {
     Web(crate::web::Web),
     /// Search job logs
     ///
-    /// Prints the log lines of finished job attempts that contain all the search words, newest run
-    /// first. Exits with 1 if no line matches.
+    /// Searches the logs of finished job attempts, newest run first, and prints the lines that
+    /// contain all the search words. Exits with 1 if no line matches.
     #[command(after_help = examples![
         "stead search connection reset --project web --since 7d",
         "# Match an exact phrase",
@@ -279,7 +285,7 @@ pub enum Verb {
         "stead tests run-7 --project web",
     ])]
     Tests(crate::insights::Tests),
-    /// Send notifications to chat, mail or pager webhooks
+    /// Send notifications to chat, email or pager webhooks
     ///
     /// The farm sends a signed HTTP request to each of a project's notification webhooks when a run
     /// ends or a deployment needs attention.
@@ -301,8 +307,9 @@ pub enum Verb {
     Environment(crate::promotion::Environment),
     /// List and inspect releases and their provenance
     ///
-    /// A release is a set of files or a container image that a run built once and that is deployed
-    /// by digest. Its provenance is a signed record of the commit and the run that produced it.
+    /// A release is a set of files or a container image that a run built. Deployments identify the
+    /// release by its digest and do not rebuild it. A release's provenance is a signed record of
+    /// the commit and the run that produced the release.
     #[command(after_help = examples![
         "stead release list --project web",
         "stead release get shop --project web --dir downloads",
@@ -337,8 +344,9 @@ pub enum Verb {
     Verify(crate::promotion::Verify),
     /// Manage deployment approvers
     ///
-    /// A person is a record that links one human's certificates, forge logins and email addresses,
-    /// so that approval rules count them as one approver.
+    /// A person is a record that links one human's client certificates, forge (GitHub, Gitea or
+    /// Forgejo) logins and email addresses. Approval rules count all of these identities as one
+    /// approver.
     #[command(after_help = examples![
         "stead person add ada --cert ada --forge ada-l --mail ada@example.com",
         "stead person list",
@@ -416,10 +424,10 @@ pub enum Verb {
         "  --object-store s3://acme-farm/objects",
     ])]
     Restore(args::Restore),
-    /// Recover from one coordinator after losing the majority
+    /// Rebuild a cluster that has lost its quorum from one coordinator
     ///
-    /// Turns the data directory of a stopped coordinator into a new cluster with one member.
-    /// Changes that only the lost coordinators had stored are lost. Use this command only if a
+    /// Turns the data directory of a stopped coordinator into a new cluster with one member. Any
+    /// change that had not been replicated to this coordinator is lost. Use this command only if a
     /// majority of the coordinators cannot be restarted; see ops/runbooks/lost-quorum.md.
     #[command(after_help = examples![
         "# Run on each surviving coordinator to find the most recent state",
@@ -449,8 +457,9 @@ pub enum Verb {
     Token(args::Token),
     /// Provide self-hosted runners to GitHub, Gitea or Forgejo
     ///
-    /// A runner bridge runs the jobs of the forge's own CI system on the farm's agents, with an
-    /// ephemeral runner for each job. The forge still schedules the workflows.
+    /// A runner bridge lets the built-in CI of a forge (GitHub, Gitea or Forgejo) run its jobs on
+    /// the farm's agents, with an ephemeral runner for each job. The forge still schedules the
+    /// workflows.
     #[command(after_help = examples![
         "stead bridge github https://github.com/acme --app 123456 --key app.pem \\",
         "  --runner actions-runner-linux-x64.tar.gz",
@@ -459,8 +468,9 @@ pub enum Verb {
     Bridge(crate::bridge::Bridge),
     /// Let other CI systems authenticate with OIDC tokens
     ///
-    /// Jobs of another CI system, such as GitHub Actions, can then connect to the farm with their
-    /// own OIDC tokens instead of a stored key.
+    /// An issuer tells the farm which OIDC tokens to accept from another CI system, such as GitHub
+    /// Actions. That system's jobs can then connect to the farm with their OIDC tokens instead of a
+    /// stored key.
     #[command(after_help = examples![
         "stead issuer add ci --url https://token.actions.githubusercontent.com \\",
         "  --claim repository_id=123456",
@@ -476,8 +486,8 @@ pub enum Verb {
     Keys(crate::oidc::keys::Keys),
     /// Revoke the access of a user, agent or coordinator
     ///
-    /// The farm rejects the identity's requests and closes its connections. Use `stead allow` to
-    /// restore access.
+    /// The farm rejects all requests from that user, agent or coordinator, and closes its
+    /// connections. Use `stead allow` to restore access.
     #[command(after_help = examples![
         "stead deny client/ada --reason 'laptop stolen'",
         "stead deny --list",

@@ -49,7 +49,7 @@ pub struct Agent {
     /// Treat the creation of this file as a preemption notice
     #[arg(long, value_name = "FILE")]
     pub preemption_file: Option<PathBuf>,
-    /// Time that the machine stays up after SIGTERM or a preemption notice, in milliseconds
+    /// Time that the agent has to shut down after SIGTERM or a preemption notice, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = steading_agent::LEAVE_WINDOW_MS_DEFAULT)]
     pub leave_window_ms: u64,
     /// Number of jobs to run concurrently [default: one per CPU core]
@@ -62,7 +62,7 @@ pub struct Agent {
     /// otherwise the machine's memory]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub memory_mib: Option<u32>,
-    /// Number of extra jobs to reserve while all slots are busy
+    /// Number of queued jobs that the agent reserves in advance while all its slots are busy
     ///
     /// A reserved job starts as soon as a slot is free, but no other agent can run it in the
     /// meantime.
@@ -95,24 +95,27 @@ pub struct Agent {
     pub containers: Containers,
     /// Run the jobs of untrusted runs, such as pull requests from forks; MODE defaults to `only`
     ///
-    /// It is safest to join with a token for the pool `foreign` or `NAME-foreign`. The agent's key
-    /// then cannot be used to receive any other jobs.
+    /// It is safest to use a join token that is restricted to a pool named `foreign` or ending in
+    /// `-foreign`. The farm then gives this agent only untrusted jobs, so an attacker who steals
+    /// the agent's key cannot use it to receive other jobs.
     #[arg(long, value_name = "MODE", num_args = 0..=1, default_missing_value = "only")]
     pub foreign: Option<Foreign>,
-    /// Maximum size of the agent's local cache, in GiB; each file counts as at least 16 KiB
+    /// Maximum size of the agent's local cache, in GiB; a file smaller than 16 KiB counts as 16 KiB
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
     /// Serve large cached directory trees to other agents over mTLS on this address, such as
     /// 0.0.0.0:7001
     ///
-    /// Without this option, the agent downloads from its peers but does not serve them.
+    /// Without this option, the agent still downloads cached files from other agents, but does not
+    /// serve its own files to them.
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub cache_listen: Option<SocketAddr>,
-    /// Address at which other agents reach --cache-listen, as https://HOST:PORT [default: the
-    /// agent's address as seen by the coordinators]
+    /// Address that other agents use to connect to this agent's --cache-listen port, as
+    /// https://HOST:PORT [default: the agent's address as seen by the coordinators]
     #[arg(long, value_name = "ENDPOINT", requires = "cache_listen", value_parser = endpoint)]
     pub cache_endpoint: Option<String>,
-    /// Labels that `runs-on` can select, in addition to this host's default labels
+    /// Labels that `runs-on` can select, in addition to the default labels such as `self-hosted`,
+    /// `linux` and `ubuntu-latest`
     ///
     /// With `NAME=docker://IMAGE`, jobs that select the label NAME run in that image.
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
@@ -159,7 +162,8 @@ fn endpoint(text: &str) -> Result<String, steading_proto::tls::ChannelError> {
 pub enum Foreign {
     /// Run untrusted jobs only
     Only,
-    /// Run all other jobs too; only separate Unix users protect their secrets from untrusted jobs
+    /// Run both untrusted jobs and other jobs; a separate Unix user for each slot is then all that
+    /// protects the other jobs' secrets
     Also,
 }
 
@@ -192,9 +196,10 @@ impl Actions {
 pub enum Containers {
     /// Jobs cannot use containers
     Off,
-    /// Each job gets its own engine, which grants no extra privileges; requires root and Podman
+    /// Each job gets its own container engine, which gives the job no extra privileges; requires
+    /// Podman and an agent that runs as root
     Shared,
-    /// Jobs use this machine's engine, which gives them full control of the machine
+    /// Jobs use this machine's container engine, which gives them full control of the machine
     Trusted,
 }
 
@@ -204,6 +209,7 @@ pub enum JobUser {
     /// The user that runs the agent
     #[value(name = "self")]
     SelfUser,
-    /// A separate user for each slot, which owns none of the agent's files; requires root
+    /// A separate Unix user for each job slot, so that jobs own none of the agent's files; requires
+    /// an agent that runs as root
     PerSlot,
 }

@@ -14,7 +14,8 @@ pub const ALIKE: &str = "note: also pass the same --config, --issuer, --pools, -
 
 #[derive(Args, Debug)]
 pub struct Coordinator {
-    /// Directory for the replicated log, the local cache and job logs
+    /// Directory for this coordinator's copy of the farm's state (the Raft log), its local cache
+    /// and job logs
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     pub data_dir: Option<PathBuf>,
     /// JSON config file; command-line options override its settings
@@ -23,8 +24,8 @@ pub struct Coordinator {
     /// ops/docs/options.md for the full list.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Object store that the coordinators share for durable blobs: a directory that all of them can
-    /// access, gs://NAME/PREFIX or s3://NAME/PREFIX
+    /// Shared storage for sources, logs, artifacts and cached results: a directory that all
+    /// coordinators can access, gs://NAME/PREFIX or s3://NAME/PREFIX
     #[arg(long, value_name = "DIR|URL")]
     pub object_store: Option<String>,
     /// Where the leader writes hourly backups: a directory that all coordinators can access,
@@ -33,18 +34,19 @@ pub struct Coordinator {
     /// Must be a different location from --object-store.
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
-    /// RSA public key (PEM, 2048 to 8192 bits) that protects the secrets key in each backup
+    /// RSA public key (PEM, 2048 to 8192 bits) that lets hourly backups safely include the key to
+    /// the farm's secrets
     ///
-    /// The secrets key decrypts the farm's stored secrets. Each backup includes it, encrypted with
-    /// this public key. Store the private key elsewhere and pass it to `stead restore
-    /// --private-key-file`.
+    /// The farm encrypts its stored secrets with a secrets key. Each backup includes the secrets
+    /// key, encrypted with this public key. Store the matching private key outside the farm; to
+    /// restore a backup, pass it to `stead restore --private-key-file`.
     #[arg(long, value_name = "FILE")]
     pub recovery_key_file: Option<PathBuf>,
     /// Discover the other coordinators through the object store
     ///
     /// All coordinators can then start with the same arguments. The first one creates the farm, and
-    /// a coordinator that lost its data rejoins automatically. Anyone who can read the object store
-    /// can become a coordinator.
+    /// a coordinator that lost its data rejoins automatically. The object store then holds a join
+    /// token, so anyone who can read the store can join the farm as a coordinator.
     #[arg(long, conflicts_with_all = ["join", "another_farm"])]
     pub discover: bool,
     /// Address to listen on (repeatable): https://HOST:PORT, unix:PATH or 127.0.0.1:PORT
@@ -53,7 +55,7 @@ pub struct Coordinator {
     /// the data directory, for admins on this machine.
     #[arg(long = "listen", value_name = "ADDRESS", required = true)]
     pub listen: Vec<String>,
-    /// Allow unencrypted connections on loopback, which any user of this machine can open
+    /// Allow --listen on a loopback address without TLS; any user of this machine can then connect
     #[arg(long)]
     pub insecure_loopback: bool,
     /// Address at which the other coordinators reach this one [default: the first --listen address]
@@ -101,19 +103,21 @@ pub struct Coordinator {
     /// the tokens. The URL must be the same on all coordinators.
     #[arg(long, value_name = "URL")]
     pub issuer: Option<String>,
-    /// Commit an upgrade as soon as all coordinators run the new version
+    /// Commit an upgrade (make it permanent) as soon as all coordinators run the new version
     ///
-    /// By default, you can roll an upgrade back for one day, or until you run `stead cluster
-    /// commit-upgrade`.
+    /// By default, you can go back to the previous version for one day, unless you commit the
+    /// upgrade earlier with `stead cluster commit-upgrade`.
     #[arg(long)]
     pub commit_upgrades: bool,
     /// Create a new farm even if the object store contains data from another farm
     #[arg(long)]
     pub another_farm: bool,
-    /// Join the cluster of these coordinators (comma-separated) if the data directory is empty
+    /// Addresses of existing coordinators whose cluster to join, comma-separated; used only if the
+    /// data directory is empty
     #[arg(long, value_name = "ENDPOINT,...", value_delimiter = ',')]
     pub join: Vec<String>,
-    /// Join token from `stead token create --role coordinator`; required to --join over https
+    /// Join token from `stead token create --role coordinator`; required if --join has an https://
+    /// address
     #[arg(long, value_name = "TOKEN", env = "STEADING_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
 }

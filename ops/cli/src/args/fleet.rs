@@ -16,7 +16,8 @@ pub struct AgentOf {
 
 #[derive(Debug, Subcommand)]
 pub enum AgentVerb {
-    /// Stop assigning jobs to an agent, and move its unfinished jobs after a deadline
+    /// Stop assigning jobs to an agent, and move its unfinished jobs to other agents after a
+    /// deadline
     #[command(after_help = examples![
         "# Give running jobs 30 minutes, and wait until the agent is empty",
         "stead agent drain build-1 --deadline 30m --monitor",
@@ -32,11 +33,11 @@ pub enum AgentVerb {
     Uncordon(AgentNamed),
     /// Remove an agent permanently; its name cannot be used again
     ///
-    /// The agent gets no new jobs. Its running jobs are stopped and rescheduled on other agents. An
-    /// unresponsive agent loses its leases within 15 seconds.
+    /// The agent gets no new jobs. Its running jobs are stopped and rescheduled on other agents. If
+    /// the agent does not respond, the farm takes its jobs away within 15 seconds.
     ///
-    /// Once the agent has no jobs left, its certificate is denied. To deny the certificate
-    /// immediately, run `stead deny spiffe://CLUSTER/agent/NAME`. To take an agent out of service
+    /// Once the agent has no jobs left, the farm stops accepting its certificate. To revoke the
+    /// agent's access immediately, run `stead deny agent/NAME`. To take an agent out of service
     /// temporarily, use `stead agent drain` instead.
     #[command(after_help = examples!["stead agent remove build-1"])]
     Remove(AgentNamed),
@@ -60,7 +61,7 @@ pub struct Drain {
     /// Time to let running jobs finish, such as 90s, 30m or 2h, or `none` for no limit
     ///
     /// At the deadline, remaining jobs are stopped and rescheduled on other agents. Deployment jobs
-    /// fail instead.
+    /// (jobs with an `environment`) fail instead of being rescheduled.
     #[arg(long, value_name = "DURATION", default_value = "1h")]
     pub deadline: String,
     /// Stop running jobs immediately instead of waiting for the deadline
@@ -68,7 +69,7 @@ pub struct Drain {
     pub force: bool,
     /// Wait until the agent has no jobs left, and print progress
     ///
-    /// Exits with code 3 if the agent is lost or removed first.
+    /// Exits with code 3 if the agent is lost or removed while it still has jobs.
     #[arg(long)]
     pub monitor: bool,
 }

@@ -16,7 +16,8 @@ pub struct Host {
     pub labels: Vec<String>,
     /// Also run the jobs that deploy to this environment (repeatable)
     ///
-    /// By default, jobs that have an `environment` are skipped, and so are the jobs that need them.
+    /// By default, jobs that have an `environment` are skipped, and so are the jobs that depend on
+    /// them.
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,
     /// Give steps your own home directory and environment variables

@@ -22,8 +22,8 @@ pub struct Login {
     /// ~/.config/steading/context.json]
     ///
     /// A context file holds the farm's addresses and points to your certificate, which is stored in
-    /// a directory next to it. If STEADING_CONTEXT names an existing file, that file is only
-    /// replaced if you also pass it here.
+    /// a directory next to it. If STEADING_CONTEXT names an existing file, the command refuses to
+    /// overwrite that file unless you also pass its path to --context.
     #[arg(long, value_name = "FILE")]
     pub context: Option<PathBuf>,
     /// Print the result as one JSON object
@@ -67,10 +67,11 @@ pub struct TokenCreate {
     #[arg(long, value_name = "PROJECT", num_args = 0..=1, default_missing_value = "default",
           conflicts_with_all = ["role", "pool"])]
     pub for_cache: Option<String>,
-    /// Only let agents join this pool [default: any pool]
+    /// Restrict agents that use the token to this pool [default: any pool]
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
-    /// Name to join as, even if that name is already in use [default: any unused name]
+    /// Name that the token's holder gets on joining, even if that name is already in use [default:
+    /// the holder chooses any unused name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Number of times that the token can be used
@@ -129,7 +130,8 @@ pub struct Deny {
     /// Reason to record with the denial
     #[arg(long, default_value = "")]
     pub reason: String,
-    /// Allow denying an unused name, a voting coordinator or yourself
+    /// Deny the identity even if it is unknown to the farm, is a current coordinator of the
+    /// cluster, or is your own
     #[arg(long)]
     pub force: bool,
     /// List the denied identities and the reasons

@@ -25,16 +25,18 @@ pub struct Backup {
 pub struct Restore {
     /// Backup file from `stead backup`, or the name of a backup in --backup-store
     ///
-    /// With --backup-store, pass CLUSTER/TIME for a specific backup, or CLUSTER for that cluster's
+    /// In a backup store, each backup is the file backups/CLUSTER/TIME.backup, where CLUSTER
+    /// identifies the farm. Pass CLUSTER/TIME for a specific backup, or CLUSTER for that cluster's
     /// newest backup. If the store has backups of only one cluster, omit BACKUP to restore the
     /// newest.
     #[arg(value_name = "BACKUP", required_unless_present = "backup_store")]
     pub backup: Option<PathBuf>,
-    /// Fetch the backup from the --backup-store of the old coordinators
+    /// Fetch the backup from this directory or bucket, to which the old coordinators wrote their
+    /// hourly backups
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
-    /// Private key (PEM) that matches the old coordinators' --recovery-key-file; decrypts the
-    /// secrets key in the backup
+    /// Private key (PEM) that matches the old coordinators' --recovery-key-file; unlocks the farm's
+    /// secrets in an hourly backup
     #[arg(long, value_name = "FILE", requires = "backup_store", conflicts_with = "keys")]
     pub private_key_file: Option<PathBuf>,
     /// Data directory of the new coordinator; created if it does not exist
@@ -62,7 +64,8 @@ pub struct Recover {
     /// Data directory of a surviving coordinator, which must be stopped
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Only print the coordinator's Raft term and index, to compare the surviving coordinators
+    /// Change nothing, and print the coordinator's Raft term and index, which show which surviving
+    /// coordinator has the most recent state
     #[arg(long, conflicts_with = "i_accept_data_loss")]
     pub show: bool,
     /// Confirm that changes stored only on the lost coordinators will be lost

@@ -23,12 +23,12 @@ const PAGE_SIZE: u32 = 1_000;
 pub struct Quarantine {
     /// Agent name; the agent does not have to be registered any more
     ///
-    /// Without --since or --lift, list the affected jobs and artifacts of an agent that is already
-    /// quarantined.
+    /// If the agent is already quarantined and you pass neither --since nor --lift, the command
+    /// only lists the affected jobs and artifacts.
     #[arg(long, value_name = "NAME")]
     agent: Option<String>,
-    /// Distrust everything written after this time: a duration ago (90m, 12h, 7d), a UTC time
-    /// (2026-11-21, "2026-11-21 06:31:27") or an RFC 3339 timestamp
+    /// Quarantine the cache entries that the agent wrote after this time: a duration ago (90m, 12h,
+    /// 7d), a UTC time (2026-11-21, "2026-11-21 06:31:27") or an RFC 3339 timestamp
     #[arg(long, value_name = "TIME", requires = "agent", value_parser = since_ms)]
     since: Option<u64>,
     /// Lift the quarantine and trust the agent's cache entries again

@@ -59,7 +59,7 @@ const LOOK_PERIOD: Duration = Duration::from_millis(100);
 // A farm of several processes.
 #[derive(clap::Args, Debug)]
 pub struct Dev {
-    /// Number of coordinators; only an odd number of them vote
+    /// Number of coordinators; if the number is even, one of them does not vote in leader elections
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u32).range(1..=7))]
     pub coordinators: u32,
@@ -77,7 +77,8 @@ pub struct Dev {
     /// coordinator only)
     #[arg(long, value_name = "ADDRESS")]
     pub http: Option<std::net::SocketAddr>,
-    /// Extra `stead agent` options for every agent, such as --actions '*=https://github.com'
+    /// Extra `stead agent` options for every agent, given after `--`, such as --actions
+    /// '*=https://github.com'
     #[arg(last = true, value_name = "OPTIONS")]
     pub of_agents: Vec<String>,
 }

@@ -43,14 +43,15 @@ pub enum ForgeVerb {
         /// webhooks; `-` reads stdin
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
-        /// Forge user that workflows push as; this user's events start no runs. Pass '' to clear
+        /// Forge account that your workflows use to push; events from this account start no runs,
+        /// which prevents loops. Pass '' to clear
         #[arg(long, value_name = "USER")]
         bot: Option<String>,
     },
     /// List forges with their repositories and recurring errors
     #[command(after_help = examples!["stead forge list"])]
     List,
-    /// Remove a forge and its token; no project may have a repository on the forge
+    /// Remove a forge and its access token; fails if a project still has a repository on that forge
     #[command(after_help = examples!["stead forge remove home"])]
     Remove {
         /// Forge name
@@ -61,16 +62,16 @@ pub enum ForgeVerb {
 // How repositories at a forge are heard.
 #[derive(Args, Debug)]
 pub struct Connection {
-    /// How often to poll a FORGE:OWNER/NAME repository for events that no webhook delivered
-    /// [default: 10m, or 1m without a webhook]
+    /// How often to poll a connected repository (--repository FORGE:OWNER/NAME) for events that no
+    /// webhook delivered [default: 10m, or 1m without a webhook]
     #[arg(long, value_name = "DURATION")]
     pub poll: Option<String>,
-    /// Do not create a webhook for a FORGE:OWNER/NAME repository; use this if the forge cannot
-    /// reach the farm
+    /// Do not create a webhook on the connected repository (--repository FORGE:OWNER/NAME); use
+    /// this if the forge cannot reach the farm
     #[arg(long)]
     pub no_hook: bool,
-    /// File with an access token to use for a FORGE:OWNER/NAME repository instead of the forge's
-    /// token; `-` reads stdin
+    /// File with an access token for the connected repository, used instead of the token from
+    /// `stead forge add`; `-` reads stdin
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
@@ -129,9 +130,11 @@ pub enum NotifyVerb {
         /// `failure`, `success` and `cancelled` are run results. `recovery` is a successful run
         /// after a failed run of the same workflow and ref.
         ///
-        /// The other events come from environments. `approval` is a request that needs approval,
-        /// and `rollout` is the result of a rollout. `alarm` covers emergency approvals, rollbacks,
-        /// stuck rollouts, rule changes and new identities of approvers.
+        /// The other events are about deployment environments. `approval` is sent when a deployment
+        /// or a change to an environment's rules needs approval. `rollout` is sent when a rollout
+        /// (a gradual deployment) goes live, is rolled back or is stopped. `alarm` is sent for an
+        /// emergency approval, a rollback, a stuck rollout, a change to an environment's rules, or
+        /// a new identity (such as a certificate) linked to an approver.
         #[arg(long, value_delimiter = ',', default_value = "failure,recovery,approval,alarm", value_parser = ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"])]
         on: Vec<String>,
         /// Only notify about runs on these branches or full refs; `*` is a wildcard [default: all
@@ -139,7 +142,8 @@ pub enum NotifyVerb {
         #[arg(long = "ref", value_name = "REF", value_delimiter = ',')]
         refs: Vec<String>,
         /// JSON template to send instead of the default body; its strings can contain placeholders
-        /// such as {{text}}, {{url}} and {{end}}
+        /// such as {{text}} (a one-line message), {{url}} (a link to the web UI) and {{end}} (the
+        /// event name)
         #[arg(long, value_name = "JSON")]
         body: Option<String>,
     },

@@ -31,7 +31,8 @@ pub struct Issuer {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Let OIDC tokens with the given claims authenticate as a client
+    /// Add an issuer, so that another CI system's jobs can authenticate with OIDC tokens that have
+    /// the given claims
     ///
     /// An existing issuer with the same name is replaced.
     #[command(after_help = examples![
@@ -40,10 +41,15 @@ enum Verb {
         "    --claim repository_id=123456",
     ])]
     Add(Add),
-    /// List the issuers, and the STEADING_PIN value that identifies the farm to their jobs
+    /// List the OIDC issuers that the farm accepts, and print the farm's STEADING_PIN value
+    ///
+    /// STEADING_PIN is the fingerprint of the farm's certificate authority. Set it as an
+    /// environment variable in the other CI system's jobs, so that they send their OIDC tokens only
+    /// to this farm.
     #[command(after_help = examples!["stead issuer list"])]
     List,
-    /// Update the signing keys of all issuers that have the given URL
+    /// Update the farm's copy of a CI system's public signing keys, for all issuers that have the
+    /// given URL
     #[command(after_help = examples![
         "stead issuer refresh https://token.actions.githubusercontent.com",
     ])]
@@ -74,14 +80,16 @@ struct Add {
     url: String,
     /// Claim that a token must match exactly (repeatable)
     ///
-    /// At least one claim must distinguish your jobs from those of other users of the CI system,
-    /// such as `repository_id`, `project_id` or `sub`.
+    /// Include at least one claim, such as `repository_id`, `project_id` or `sub`, that
+    /// distinguishes your jobs from the jobs of the CI system's other users.
     #[arg(long = "claim", value_name = "KEY=VALUE", required = true)]
     claims: Vec<String>,
-    /// Client name that the tokens authenticate as, used in grants [default: the issuer's name]
+    /// Client name that the jobs get on the farm; give this name permissions with `stead grant add`
+    /// [default: the issuer's name]
     #[arg(long, value_name = "NAME")]
     client: Option<String>,
-    /// Required value of the `aud` claim [default: `steading:` followed by the farm's pin]
+    /// Required value of the `aud` claim [default: `steading:` followed by the STEADING_PIN value
+    /// that `stead issuer list` prints]
     #[arg(long, value_name = "TEXT")]
     audience: Option<String>,
     /// JWKS file with the signing keys [default: fetched from the issuer URL with curl]

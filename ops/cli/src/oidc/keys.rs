@@ -30,8 +30,8 @@ pub struct Keys {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Write the OIDC discovery document and public keys, to be served at the coordinators'
-    /// --issuer URL
+    /// Write the OIDC discovery document and public keys to a directory, which you then serve at
+    /// the URL from `stead coordinator --issuer`
     #[command(after_help = examples![
         "# Then serve site/.well-known at the issuer URL",
         "stead keys publish site",
@@ -43,8 +43,8 @@ enum Verb {
     /// List the keys that sign OIDC tokens, and when each becomes active
     #[command(after_help = examples!["stead keys list"])]
     List,
-    /// Print the public keys that sign releases as PEM, newest first, for `stead verify --key` and
-    /// cosign
+    /// Print the public keys that verify release signatures, in PEM format and newest first, for
+    /// use with `stead verify --key` or cosign
     #[command(after_help = examples!["stead keys export > farm.pem"])]
     Export,
     /// Rotate the key that signs OIDC tokens, or the key that signs releases
@@ -59,19 +59,21 @@ enum Verb {
         "stead keys rotate --stolen-since 2d",
     ])]
     Rotate {
-        /// Directory to publish the OIDC keys in, as for `stead keys publish`
+        /// Directory that is served at the issuer URL; the public OIDC keys are written to
+        /// DIR/.well-known
         #[arg(required_unless_present_any = ["releases", "stolen_since"])]
         dir: Option<PathBuf>,
         /// Rotate the release key; this also happens automatically once a year
         #[arg(long, conflicts_with_all = ["dir", "now"])]
         releases: bool,
-        /// Rotate the release key, and mark the keys in use since this time as compromised: a
-        /// duration ago (12h, 7d) or a UTC time
+        /// Rotate the release key, and mark every release key that has been in use since TIME as
+        /// compromised; TIME is a duration ago (12h, 7d) or a UTC time
         #[arg(long, value_name = "TIME", value_parser = text::since_ms, conflicts_with_all = ["dir", "now"])]
         stolen_since: Option<u64>,
         /// Activate the new OIDC key immediately and withdraw all others, for example after a leak
         ///
-        /// Cloud providers reject the tokens of jobs until they have fetched the new key.
+        /// Until a cloud provider has fetched the new public key, it rejects your jobs' OIDC
+        /// tokens.
         #[arg(long)]
         now: bool,
     },

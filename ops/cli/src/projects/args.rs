@@ -80,9 +80,10 @@ pub enum ProjectVerb {
 pub struct Settings {
     /// Repositories of the project, comma-separated; '' for none (admin only)
     ///
-    /// With the FORGE: prefix (a GitHub, Gitea or Forgejo server from `stead forge add`), the
-    /// repository's events start runs in this project. A repository can belong to only one project.
-    /// `project add` adds to the existing list, and `project set` replaces it.
+    /// FORGE is the name that `stead forge add` gave to a GitHub, Gitea or Forgejo server. With
+    /// that prefix, the repository is connected: its events start runs in this project. A
+    /// repository can belong to only one project. `project add` adds to the existing list, and
+    /// `project set` replaces it.
     #[arg(long = "repository", value_name = "[FORGE:]OWNER/NAME", value_delimiter = ',')]
     pub repositories: Vec<String>,
     #[command(flatten)]
@@ -90,15 +91,19 @@ pub struct Settings {
     /// Trusted branches or full refs (such as refs/tags/v*), comma-separated; '' for none
     /// [initially: main,master]
     ///
-    /// A run on one of these refs is trusted if a forge starts it, or if its submitter has the
-    /// `vouch` permission. This option replaces the existing list.
+    /// A run on one of these refs is trusted if an event in a connected repository starts it, or if
+    /// its submitter has the `vouch` permission. A trusted run gets all of the project's secrets,
+    /// and writes to the cache that all other runs read. This option replaces the existing list.
     #[arg(long = "trusted-ref", value_name = "REF", value_delimiter = ',')]
     pub trusted_refs: Vec<String>,
     /// Whether to run pull requests from forks [initially: ask]
     #[arg(long, value_name = "POLICY")]
     pub forks: Option<Forks>,
-    /// Whether trusted runs reuse the results of sandboxed steps that regular runs cache from now
-    /// on [initially: shared]
+    /// Whether trusted runs reuse step results that regular runs cached [initially: shared]
+    ///
+    /// See --trusted-ref for which runs are trusted. All other runs are regular runs, except
+    /// untrusted runs such as pull requests from forks. Only the results of steps that ran in the
+    /// sandbox are shared. Changing this setting does not affect results that are already cached.
     #[arg(long, value_name = "MODE")]
     pub own_results: Option<OwnResults>,
     /// Maximum number of concurrent jobs; 0 for no limit (admin only)
@@ -108,8 +113,8 @@ pub struct Settings {
     /// (admin only)
     #[arg(long, value_name = "N")]
     pub queued: Option<u32>,
-    /// Maximum number of submissions, retries and cancellations per day; 0 for the default
-    /// share of the farm's limit (admin only)
+    /// Maximum number of submissions, retries and cancellations per day; 0 for the default, which
+    /// is up to 750,000 and lower if other projects are busy (admin only)
     #[arg(long, value_name = "N")]
     pub requests: Option<u32>,
     /// Maximum number of finished runs to retain; 0 for no project limit (admin only)
@@ -119,9 +124,10 @@ pub struct Settings {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Forks {
-    /// Run them if a user with the `run` permission approves or submits them
+    /// Run a pull request from a fork only if a user with the `run` permission approves or submits
+    /// it
     Ask,
-    /// Never run them
+    /// Never run pull requests from forks
     Off,
 }
 
@@ -153,7 +159,8 @@ pub enum GrantVerb {
         #[arg(long, value_name = "NAME")]
         project: Option<String>,
     },
-    /// Grant a permission in a project, replacing the name's existing grant there
+    /// Grant a client (a user or CI system) a permission in a project, replacing any grant that the
+    /// client already has in that project
     #[command(after_help = examples![
         "stead grant add ada manage --project web",
         "# Let a CI system submit verified runs",
@@ -167,18 +174,19 @@ pub enum GrantVerb {
         /// Permission to grant
         #[arg(value_name = "PERMISSION")]
         right: Right,
-        /// Also grant `vouch`: trust the ref and commit that this client reports for its runs;
-        /// intended for CI systems, not people
+        /// Also grant the `vouch` permission, which makes the farm trust the ref and commit that
+        /// this client reports for its runs; intended for CI systems, not people
         #[arg(long)]
         vouch: bool,
-        /// Confirm lowering the grant for '*', even if some users lose permissions
+        /// Confirm giving '*' (every client) a lower permission than it has now, even if some users
+        /// lose permissions
         #[arg(long)]
         yes: bool,
     },
     /// Remove a grant
     ///
-    /// A new farm lets every user run workflows in every project. Remove the grant for '*' in
-    /// project '*' to require explicit grants.
+    /// A new farm lets every user run workflows in every project. To require explicit grants,
+    /// remove that default grant, whose client name and project are both '*'.
     #[command(after_help = examples![
         "stead grant remove ada --project web",
         "# Require explicit grants on the whole farm",
@@ -187,7 +195,7 @@ pub enum GrantVerb {
     Remove {
         #[command(flatten)]
         of: Grantee,
-        /// Confirm removing the grant for '*', even if some users lose permissions
+        /// Confirm removing the grant for '*' (every client), even if some users lose permissions
         #[arg(long)]
         yes: bool,
     },
@@ -195,7 +203,7 @@ pub enum GrantVerb {
 
 #[derive(Args, Debug)]
 pub struct Grantee {
-    /// Client name, as in its certificate, or '*' for every client
+    /// Name that the client (a user or CI system) logged in with, or '*' for every client
     pub name: String,
     /// Project name, or '*' for all current and future projects
     #[arg(long, value_name = "NAME")]
@@ -216,7 +224,8 @@ pub enum Right {
 pub struct Secret {
     #[command(subcommand)]
     pub verb: SecretVerb,
-    /// Manage this environment's secrets, which override the project's in jobs that deploy there
+    /// Manage the secrets of this environment instead of the project; in jobs that deploy to the
+    /// environment, they override project secrets of the same name
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
@@ -244,8 +253,8 @@ pub enum SecretVerb {
         /// Use the exact contents of this file as the value
         #[arg(long, value_name = "FILE")]
         from_file: Option<PathBuf>,
-        /// Give the secret to trusted runs only; this setting persists until you pass
-        /// `--trusted-only=false`
+        /// Give the secret only to trusted runs (see `stead project set --trusted-ref`); the
+        /// restriction stays when you change the value, until you pass `--trusted-only=false`
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         trusted_only: Option<bool>,
     },
@@ -261,7 +270,8 @@ pub enum SecretVerb {
 pub struct Variable {
     #[command(subcommand)]
     pub verb: VariableVerb,
-    /// Manage this environment's variables, which override the project's in jobs that deploy there
+    /// Manage the variables of this environment instead of the project; in jobs that deploy to the
+    /// environment, they override project variables of the same name
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]

@@ -18,7 +18,8 @@ pub struct Environment {
 
 #[derive(Debug, Subcommand)]
 pub enum EnvironmentVerb {
-    /// List environments with their live releases and pending deployment requests
+    /// List environments with their live (currently deployed) releases and pending deployment
+    /// requests
     #[command(after_help = examples!["stead environment list --project web"])]
     List,
     /// Show an environment's rules, pending requests and history of releases
@@ -28,7 +29,7 @@ pub enum EnvironmentVerb {
         name: String,
     },
     /// Create an environment without rules; any run of the project can deploy to it, except
-    /// untrusted runs
+    /// untrusted runs such as pull requests from forks
     #[command(after_help = examples!["stead environment add staging --project web"])]
     Add {
         /// Environment name
@@ -61,8 +62,11 @@ pub enum EnvironmentVerb {
         /// Environment name
         name: String,
     },
-    /// Resolve a stuck rollout by recording which release is serving, so that other deployments can
-    /// start
+    /// Resolve a stuck rollout by recording which release is serving traffic
+    ///
+    /// A rollout (a gradual deployment) is stuck if it could neither finish nor roll back. Until
+    /// you resolve it, the rollout blocks later deployments of releases with the same name to its
+    /// environment.
     #[command(after_help = examples![
         "# The previous release is receiving all traffic",
         "stead environment settle request-7 --serves old --project web",
@@ -90,21 +94,24 @@ pub struct Person {
 
 #[derive(Debug, Subcommand)]
 pub enum PersonVerb {
-    /// List persons with their certificates, forge logins and email addresses
+    /// List person records, each with one human's certificates, forge (GitHub, Gitea or Forgejo)
+    /// logins and email addresses
     #[command(after_help = examples!["stead person list"])]
     List,
     /// Create a person, or link more identities to an existing person
     ///
-    /// A person links one human's certificates, forge (GitHub, Gitea or Forgejo) logins and email
-    /// addresses, so that nobody can approve their own change or approve twice.
+    /// A person is a record that links one human's certificates, forge (GitHub, Gitea or Forgejo)
+    /// logins and email addresses, so that nobody can approve their own change or approve twice.
     ///
-    /// A newly linked certificate can approve only after 24 hours. This delay does not apply during
-    /// the first 24 hours after the farm's first person is created.
+    /// After you link a certificate to a person, 24 hours must pass before that certificate can be
+    /// used to approve deployments. During initial setup (the 24 hours after the farm's first
+    /// person is created), there is no such delay.
     #[command(after_help = examples![
         "stead person add ada --cert ada --forge ada-l --mail ada@example.com",
     ])]
     Add(Aliases),
-    /// Unlink identities from a person, or remove the person if no identity is given
+    /// Unlink certificates, logins or email addresses from a person record, or remove the whole
+    /// record if you specify none
     #[command(after_help = examples![
         "stead person remove ada --mail ada@example.com",
         "# Remove the person",
@@ -117,7 +124,8 @@ pub enum PersonVerb {
 pub struct Aliases {
     /// Name of the person, as used in the `approvals` rule of an environment
     pub name: String,
-    /// Client certificate name, or admin:NAME, that the person approves with (repeatable)
+    /// Name in the certificate that the person uses to approve deployments; for an admin's
+    /// certificate, write admin:NAME (repeatable)
     #[arg(long, value_name = "NAME")]
     pub cert: Vec<String>,
     /// GitHub, Gitea or Forgejo login that the person pushes with (repeatable)
@@ -131,7 +139,7 @@ pub struct Aliases {
 // What is said of a request to deploy, if not yes.
 #[derive(Args, Debug)]
 pub struct Word {
-    /// Only proceed if the deployment request is for this digest or digest prefix; skips the
+    /// Only proceed if the release to be deployed has this digest or digest prefix; skips the
     /// confirmation prompt
     #[arg(long, value_name = "DIGEST")]
     pub digest: Option<String>,
@@ -144,21 +152,23 @@ pub struct Word {
     /// Reject the deployment request, which fails its job
     #[arg(long, group = "word", value_name = "REASON")]
     pub reject: Option<String>,
-    /// Emergency approval: bypass the `approvals`, `wait`, `closed` and `jobs` rules
+    /// Emergency approval: bypass the environment's `approvals`, `wait`, `closed` (deployment
+    /// freeze) and `jobs` rules
     ///
-    /// Requires the `manage` permission, and sends an `alarm` notification. Later requests wait
-    /// until an approver signs off with --sign-off.
+    /// Requires the `manage` permission, and sends an `alarm` notification. Later deployment
+    /// requests wait until an approver confirms the emergency approval with --sign-off.
     #[arg(long, group = "word", value_name = "REASON")]
     pub emergency: Option<String>,
-    /// Sign off on another person's emergency approval, which unblocks regular requests
+    /// Confirm another person's emergency approval after the fact, so that later deployment
+    /// requests can proceed
     #[arg(long, group = "word")]
     pub sign_off: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct Promote {
-    /// Release: a digest or digest prefix (sha256:...), NAME@sha256:..., an ID (release-7), or a
-    /// name for its newest release
+    /// Release to use: an ID (release-7), a digest or digest prefix (sha256:...), NAME@sha256:...,
+    /// or just NAME for the newest release with that name
     pub release: String,
     /// Environment to deploy to
     pub environment: String,
@@ -172,10 +182,11 @@ pub struct Promote {
 pub struct Rollback {
     /// Environment to roll back
     pub environment: String,
-    /// Release name; required if the environment runs releases with different names
+    /// Name of the release to roll back; required if releases with different names are deployed to
+    /// the environment
     pub name: Option<String>,
-    /// Release to return to, which must have been live there and not rolled back [default: the
-    /// previous release]
+    /// Release to go back to; it must have been live in this environment before, and must not have
+    /// been rolled back itself [default: the previous release]
     #[arg(long, value_name = "DIGEST")]
     pub to: Option<String>,
     #[command(flatten)]
@@ -186,10 +197,11 @@ pub struct Rollback {
 
 #[derive(Args, Debug)]
 pub struct Order {
-    /// Roll back a rollout that is in progress in the environment, instead of waiting for it
+    /// If another rollout (a gradual deployment) is in progress in the environment, roll it back
+    /// instead of waiting for it to finish
     #[arg(long)]
     pub supersede: bool,
-    /// Follow the run until it finishes, and exit with its result
+    /// Follow the run that performs the deployment until it finishes, and exit with its result
     #[arg(long)]
     pub wait: bool,
 }
@@ -204,7 +216,7 @@ pub struct Release {
 
 #[derive(Debug, Subcommand)]
 pub enum ReleaseVerb {
-    /// List releases, newest first, with the environments where each is live
+    /// List releases, newest first, with the environments in which each is currently deployed
     #[command(after_help = examples!["stead release list --project web"])]
     List {
         /// Maximum number of releases to list
@@ -218,8 +230,8 @@ pub enum ReleaseVerb {
         "stead release show shop --project web",
     ])]
     Show {
-        /// Release: a digest or digest prefix (sha256:...), NAME@sha256:..., an ID (release-7), or
-        /// a name for its newest release
+        /// Release to use: an ID (release-7), a digest or digest prefix (sha256:...),
+        /// NAME@sha256:..., or just NAME for the newest release with that name
         release: String,
     },
     /// Download a release's files, provenance and SBOMs
@@ -228,14 +240,15 @@ pub enum ReleaseVerb {
     /// SBOMs to the directory NAME.sbom, where NAME is the release's name.
     #[command(after_help = examples!["stead release get shop --project web --dir downloads"])]
     Get {
-        /// Release: a digest or digest prefix (sha256:...), NAME@sha256:..., an ID (release-7), or
-        /// a name for its newest release
+        /// Release to use: an ID (release-7), a digest or digest prefix (sha256:...),
+        /// NAME@sha256:..., or just NAME for the newest release with that name
         release: String,
         /// Directory to download into
         #[arg(long, default_value = ".")]
         dir: PathBuf,
     },
-    /// Push the provenance of an image release to its registry again, signed with the current key
+    /// Sign an image release's provenance with the farm's current release key, and push the
+    /// provenance to the image's registry again
     ///
     /// Uses the credentials from your `docker login`.
     #[command(after_help = examples![
@@ -244,10 +257,11 @@ pub enum ReleaseVerb {
         "stead release attach shop-image --project web --to mirror.example.com/shop",
     ])]
     Attach {
-        /// Release: a digest or digest prefix (sha256:...), NAME@sha256:..., an ID (release-7), or
-        /// a name for its newest release
+        /// Release to use: an ID (release-7), a digest or digest prefix (sha256:...),
+        /// NAME@sha256:..., or just NAME for the newest release with that name
         release: String,
-        /// Repository that the image was copied to [default: the release's original repository]
+        /// Image repository to push the provenance to, if you copied the image there [default: the
+        /// release's original repository]
         #[arg(long, value_name = "REPOSITORY")]
         to: Option<String>,
     },
@@ -262,21 +276,22 @@ pub struct Verify {
     /// farm]
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
-    /// Provenance file [default: the *.intoto.jsonl files next to the subject, or in the nearest
-    /// parent directory that has any]
+    /// Provenance file [default: the *.intoto.jsonl files next to the file or directory being
+    /// verified, or in the nearest parent directory that has any]
     #[arg(long, value_name = "FILE")]
     pub provenance: Option<PathBuf>,
-    /// Require the release to come from this repository; recommended, because one key signs for all
-    /// projects of a farm
+    /// Require the release to come from this repository; recommended, because a farm signs the
+    /// releases of all its projects with the same key
     #[arg(long, value_name = "OWNER/NAME")]
     pub repository: Option<String>,
     /// Require the release to come from this branch or full ref; `*` is a wildcard
     #[arg(long = "ref", value_name = "REF")]
     pub git_ref: Option<String>,
-    /// Also accept releases that were not built by a trusted run, from any branch or submitter
+    /// Accept a release from any branch or submitter; by default, the release must come from a
+    /// trusted run (see `stead project set --trusted-ref`)
     #[arg(long)]
     pub untrusted: bool,
-    /// Print the in-toto statement as JSON
+    /// Print the verified provenance (an in-toto statement) as JSON
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -289,12 +304,12 @@ pub struct Audit {
     /// 2026-11-21T06:31:27Z)
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = since_ms)]
     pub since: u64,
-    /// Only print this project's records; requires the `manage` permission [default: the whole
-    /// farm, admin only]
+    /// Only print this project's records; requires the `manage` permission [default: all records of
+    /// the farm, which only an admin can read]
     #[arg(long, value_name = "NAME")]
     pub project: Option<String>,
-    /// First move all records to the object store, which otherwise happens every 10 minutes (admin
-    /// only)
+    /// Before printing, archive all new records in the object store, which the farm otherwise does
+    /// every 10 minutes (admin only)
     #[arg(long)]
     pub seal: bool,
     #[command(flatten)]
