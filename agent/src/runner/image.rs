@@ -59,8 +59,8 @@ pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> E
     // Steps may have made links of its folders, or given them to somebody else.
     let ready = state.workspace.make_ready_for_image();
     if let Err(error) = &ready {
-        tracing::debug!(%error, "cannot prepare the directories of a container action; using \
-            them unchanged, with the event file at another path");
+        tracing::debug!(%error, "cannot prepare /github/home and /github/workflow for a \
+            container action; the action still runs, but finds the event file only through GITHUB_EVENT_PATH");
     }
     let line = Mutex::new(&mut *output);
     let say = |text: &str| line.lock().line(text);

@@ -170,7 +170,10 @@ async fn runner_run(
     runner: ForgeRunner,
 ) -> anyhow::Result<(Hire, NewRun, NewJob)> {
     let it = &link.definition;
-    let offered = it.labels.get(label).context("the label was removed from the bridge")?;
+    let offered = it
+        .labels
+        .get(label)
+        .context("the runner bridge no longer serves this job's `runs-on` label")?;
     let name = format!("{} runner for {label}", it.forge);
     let spec = JobSpec {
         dialect: DIALECT.to_owned(),

@@ -85,7 +85,8 @@ impl Settler<'_> {
                 && hire.registration.is_empty()
                 && !is_offered(&hire.label)
             {
-                link.cancel(*run, "the label was removed from the bridge").await?;
+                link.cancel(*run, "the runner bridge no longer serves this job's `runs-on` label")
+                    .await?;
             }
         }
         let in_use: BTreeSet<&str> = rows.iter().map(|(_, hire, _)| &*hire.label).collect();

@@ -200,8 +200,11 @@ impl Taker<'_> {
         let job = ForgeJob { repository: repository.to_owned(), run, attempt, trust, refs };
         let hire = Hire { registration: link.seal(taken)?, job: Some(job), ..link.new_hire(label) };
 
-        let (labels, spot) =
-            wishes(it.labels.get(label).context("the label was removed from the bridge")?);
+        let (labels, spot) = wishes(
+            it.labels
+                .get(label)
+                .context("the runner bridge no longer serves this job's `runs-on` label")?,
+        );
         let (spec, mut planned) = (link.hired_spec(label).await?, Arc::clone(task));
         if trust == Trust::Foreign && !it.foreign {
             // The forge gives `pull_request_target` all of them, and its agent runs strangers' jobs.

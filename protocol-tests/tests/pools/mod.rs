@@ -73,9 +73,10 @@ fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
         assert_eq!(answer.status.success(), may, "{what}");
     }
     let of_node = json!([{"name": "all", "hostPath": {"path": "/"}}]);
-    for (key, value, why) in
-        [("hostUsers", json!(true), "hostUsers: false"), ("volumes", of_node, "must not mount hostPath")]
-    {
+    for (key, value, why) in [
+        ("hostUsers", json!(true), "hostUsers: false"),
+        ("volumes", of_node, "must not mount hostPath"),
+    ] {
         let mut spec = json!({"hostUsers": false, "containers": [{"name": "a", "image": "a"}]});
         spec[key] = value;
         let metadata = json!({"name": "a", "namespace": AGENTS});

@@ -113,8 +113,10 @@ pub struct Settings {
     /// (admin only)
     #[arg(long, value_name = "N")]
     pub queued: Option<u32>,
-    /// Maximum number of submissions, retries and cancellations per day; 0 for the default, which
-    /// is up to 750,000 and lower if other projects are busy (admin only)
+    /// Maximum number of submissions, retries and cancellations per day (admin only)
+    ///
+    /// 0 removes the project's own limit. The project still shares the farm's limit of one million
+    /// requests per day with the other projects, and can use at most three quarters of it.
     #[arg(long, value_name = "N")]
     pub requests: Option<u32>,
     /// Maximum number of finished runs to retain; 0 for no project limit (admin only)
@@ -178,8 +180,10 @@ pub enum GrantVerb {
         /// this client reports for its runs; intended for CI systems, not people
         #[arg(long)]
         vouch: bool,
-        /// Confirm giving '*' (every client) a lower permission than it has now, even if some users
-        /// lose permissions
+        /// Skip the safety check when you lower the grant of '*' (every client)
+        ///
+        /// Without this option, the command lists the clients that would lose permissions, and
+        /// changes nothing.
         #[arg(long)]
         yes: bool,
     },
