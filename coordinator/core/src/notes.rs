@@ -105,7 +105,7 @@ notes! {
     group_queue_full(max, group) => "the queue of concurrency group `{group}` is full ({max} waiting)",
         was "{max} others wait for concurrency group `{group}`";
     cancelled_in_progress(by, group) =>
-        "cancelled by {by}, which has `cancel-in-progress` in concurrency group `{group}`",
+        "superseded by {by}, which has `cancel-in-progress` in concurrency group `{group}`",
         was "{by} cancels what goes on in concurrency group `{group}`";
     replaced_in_queue(by, group) => "superseded by {by} while waiting for concurrency group `{group}`",
         was "{by} took its place in line for concurrency group `{group}`";
@@ -292,7 +292,7 @@ mod tests {
     fn stored_sentences_change_wording_only_with_the_feature_level() {
         for (level, why) in [
             (13, "run-2 cancels what goes on in concurrency group `g`"),
-            (14, "cancelled by run-2, which has `cancel-in-progress` in concurrency group `g`"),
+            (14, "superseded by run-2, which has `cancel-in-progress` in concurrency group `g`"),
         ] {
             Stage::at_level(level).tell(&format!(
                 "0s admit R1 a group=g

@@ -88,7 +88,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     assert_eq!(chains[12], "e1bf423e", "the rows of release 0.2.0 (level 13) changed; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (14, "d964e3ff"),
+        (14, "3cdd5efc"),
         "rows are others: that takes a new level; {unless}"
     );
 }

@@ -40,7 +40,7 @@ fn who_goes_on_is_cancelled_but_holds_the_group_until_its_lease_is_over() {
          0s  admit R1 a b group=g
          0s  assign job-1 agent-1
          1s  admit R2 a group=g cancels    -> run-2, cancel L1 agent-1
-         1s  show why run-1                -> cancelled by run-2, which has `cancel-in-progress` in concurrency group `g`
+         1s  show why run-1                -> superseded by run-2, which has `cancel-in-progress` in concurrency group `g`
          1s  show job-2                    -> cancelled cancelled
          1s  show group g                  -> run-1 run-2
          1s  show queue                    ->
