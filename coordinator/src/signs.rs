@@ -104,7 +104,7 @@ impl Signs {
                 "one of the two is a copy"
             };
             let why = format!(
-                "the coordinator's object store differs from that of coordinator {others} and \
+                "the coordinator uses a different object store than coordinator {others} and \
                  is missing data written there: {which}; all coordinators need the same \
                  --object-store"
             );

@@ -11,7 +11,7 @@ use steading_cas::tree::{self, Entry, Folder};
 use steading_model::Digest;
 
 use super::platform::OF_STEPS;
-use super::unfit::{MISSES, OF_THE_SCRIPT};
+use super::unfit::AppliesTo;
 
 /// Names among what a key was made of which step wrote what.
 pub(super) const ORDER: &str = "an earlier step that wrote its inputs, or the order of these,";
@@ -47,6 +47,8 @@ pub(super) struct Parts {
     /// Since when, milliseconds since the epoch.
     #[serde(default)]
     pub unfit_ms: u64,
+    #[serde(default)]
+    pub(super) unfit_applies_to: AppliesTo,
 }
 
 impl Parts {
@@ -58,15 +60,14 @@ impl Parts {
     /// Why this need not be tried in a sandbox. A script that asked git does so again, whatever else
     /// its inputs are. A day later it is tried once more.
     pub(super) fn unfit_for(&self, now: &Self, now_ms: u64) -> Option<&String> {
-        let does_so_again = |why: &String| {
-            OF_THE_SCRIPT.iter().any(|begin| why.starts_with(begin)) && self.asks == now.asks
+        let (same_key, same_script) = (self.action == now.action, self.asks == now.asks);
+        let applies = match self.unfit_applies_to {
+            AppliesTo::KeyOrScript => same_key || same_script,
+            AppliesTo::Key => same_key,
+            AppliesTo::Script => same_script,
         };
         let is_old = now_ms.saturating_sub(self.unfit_ms) >= BELIEVED_FOR_MS;
-        let unfit = self.unfit.as_ref().filter(|_| !is_old);
-        // What it does not see is not in its action.
-        unfit.filter(|why| {
-            self.action == now.action && !why.starts_with(MISSES) || does_so_again(why)
-        })
+        self.unfit.as_ref().filter(|_| applies && !is_old)
     }
 
     /// What has changed since then; none where the same was executed. `inputs`: the paths that differ.
@@ -212,8 +213,12 @@ mod tests {
             asks: script.to_owned(),
             ..Parts::default()
         };
-        let last =
-            |why: &str| Parts { unfit: Some(why.to_owned()), unfit_ms: 1_000, ..of("1", "make") };
+        let last = |why: &str| Parts {
+            unfit: Some(why.to_owned()),
+            unfit_ms: 1_000,
+            unfit_applies_to: AppliesTo::of(why),
+            ..of("1", "make")
+        };
         for (why, now, now_ms, unfit) in [
             (ASKS_GIT, of("2", "make"), 1_001, true),
             (ASKS_GIT, of("2", "make"), 1_000 + BELIEVED_FOR_MS, false),
@@ -229,6 +234,15 @@ mod tests {
                 "{why} {now:?} {now_ms}"
             );
         }
+    }
+
+    #[test]
+    fn a_reason_that_release_0_2_recorded_still_applies_to_the_same_script() {
+        let record = r#"{"action": "1", "inputs": "", "named": {}, "asks": "make", "unfit_ms": 1000,
+            "unfit": "it writes outside of the workspace, which no result holds: `~/a`"}"#;
+        let last: Parts = serde_json::from_str(record).unwrap();
+        let now = Parts { action: "2".to_owned(), asks: "make".to_owned(), ..Parts::default() };
+        assert!(last.unfit_for(&now, 1_001).is_some());
     }
 
     #[test]

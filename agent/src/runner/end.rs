@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use steading_base::now_ms;
 use steading_model::limits::STAGES_FROM;
-use steading_model::{Conclusion, FailureClass, StepCounts};
+use steading_model::{Conclusion, FailureClass, StepCounts, duration_text};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
@@ -197,10 +197,7 @@ pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
 
 /// The outcome message of a job that exceeded its `timeout-minutes`.
 pub(super) fn job_timed_out(timeout_ms: u64) -> String {
-    let duration = match timeout_ms % 60_000 {
-        0 => format!("{}m", timeout_ms / 60_000),
-        _ => format!("{}s", timeout_ms as f64 / 1_000.0),
-    };
+    let duration = duration_text(timeout_ms);
     let minutes = timeout_ms as f64 / 60_000.0;
     format!("job timed out after {duration} (`timeout-minutes: {minutes}`)")
 }
@@ -254,8 +251,8 @@ mod tests {
 
     #[test]
     fn job_timeout_message_names_the_duration_and_the_setting() {
-        assert_eq!(job_timed_out(3_000), "job timed out after 3s (`timeout-minutes: 0.05`)");
-        assert_eq!(job_timed_out(1_800_000), "job timed out after 30m (`timeout-minutes: 30`)");
+        assert_eq!(job_timed_out(3_000), "job timed out after 3.0s (`timeout-minutes: 0.05`)");
+        assert_eq!(job_timed_out(1_800_000), "job timed out after 30m00s (`timeout-minutes: 30`)");
     }
 
     #[test]

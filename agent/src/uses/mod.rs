@@ -371,17 +371,9 @@ async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
 
 /// The error for an action that git could not fetch. `why` includes git's own output.
 fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
-    let hint = match why.contains("Could not resolve host") {
-        true => {
-            "is the machine offline? Pass `--actions PATTERN=DIRECTORY` with an absolute path to \
-             fetch actions from local Git repositories at DIRECTORY/OWNER/REPO"
-        }
-        false => {
-            "pass `--actions PATTERN=SOURCE` to `stead run` or to the agent; SOURCE is a URL (with \
-             USER:PASSWORD@ for a private repository) or the absolute path of a directory with \
-             Git repositories at OWNER/REPO"
-        }
-    };
+    let hint = "pass `--actions PATTERN=SOURCE` to `stead run` or to the agent; SOURCE is a URL (with \
+                USER:PASSWORD@ for a private repository) or, on an offline machine, the absolute \
+                path of a directory with Git repositories at OWNER/REPO";
     NotHad { message: format!("cannot fetch `{what}`: {why}"), class, hint: Some(hint) }
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
-use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId};
+use steading_model::{
+    AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId, counted,
+};
 use steading_pipeline::{is_of, meant};
 use steading_proto::v1;
 use steading_proto::v1::wait::Kind;
@@ -293,8 +295,7 @@ fn of_job(
     let said = match (followed(job) as usize).saturating_sub(attempts.len()) {
         // Of more the oldest are forgotten.
         more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
-            let noun = if more == 1 { "attempt" } else { "attempts" };
-            format!("{said}; {more} earlier {noun} {UNRECORDED}")
+            format!("{said}; {} {UNRECORDED}", counted(more as u64, "earlier attempt"))
         }
         _ => said,
     };

@@ -36,7 +36,7 @@ enum Verb {
     ///
     /// Garbage collection deletes cached results that have not been used for 30 days. It also marks
     /// for deletion the blobs (stored files) that no run, cached result or cache entry references.
-    /// A collection at least a day later deletes the marked blobs, except those that were requested
+    /// A collection at least a day later deletes the marked blobs, except blobs that were requested
     /// in the meantime. The farm collects garbage automatically once a day.
     #[command(after_help = examples![
         "# Show what would be deleted",

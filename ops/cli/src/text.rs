@@ -8,6 +8,7 @@ use steading_base::now_ms;
 use steading_model::duration_s;
 
 use steading_model::Timestamp;
+pub use steading_model::counted as count;
 
 /// Rather than cut cells to fewer characters, a table does without columns: a date has so many.
 const CUT_CHARS_FAIR: usize = 19;
@@ -70,11 +71,6 @@ pub fn folded(lines: &str, columns: usize) -> String {
 }
 
 pub use steading_model::duration_text as duration;
-
-/// `1 job`, `2 jobs`.
-pub fn count(number: u64, noun: &str) -> String {
-    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
-}
 
 /// Milliseconds since the Unix epoch.
 pub fn since_ms(text: &str) -> Result<u64, String> {

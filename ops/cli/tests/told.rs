@@ -54,7 +54,7 @@ jobs:
     place
         .run(&["logs", "late"])
         .ended(0)
-        .said("job timed out after 0.6s (`timeout-minutes: 0.01`)");
+        .said("job timed out after 600ms (`timeout-minutes: 0.01`)");
     place.run(&["logs", "idle"]).ended(0).said("the job has no log");
     place.run(&["explain", "soft"]).ended(0).said("allowed by `continue-on-error`");
     assert_eq!(place.run(&["explain", "soft", "--json"]).json()["allowed"], true);

@@ -14,6 +14,7 @@ pub mod limits;
 mod name;
 mod spiffe;
 mod tenancy;
+mod text;
 mod time;
 mod work;
 
@@ -23,6 +24,7 @@ pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, Repli
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
 pub use tenancy::{FOREIGN_PREFIX, Right, Space, Takes, Trust, is_foreign_pool, plain_label};
+pub use text::counted;
 pub use time::{Timestamp, duration_s, duration_text};
 pub use work::{
     Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,

@@ -77,7 +77,9 @@ impl Step<'_, '_> {
         let (platform, request) = (self.context.platform.clone(), self.request.clone());
         // What is masked in this run may not be in the next one.
         let unfit = Some(request.secrets.mask(why));
-        let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts(&request) };
+        let unfit_applies_to = crate::cached::unfit::AppliesTo::of(why);
+        let parts =
+            Parts { unfit, unfit_ms: now_ms(), unfit_applies_to, ..self.key.parts(&request) };
         let name = name_of(&request, self.store);
         off_thread(move || parts.remember(platform.dir(), &name)).await;
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Principal, ProjectId, Right, Timestamp, duration_text};
+use steading_model::{Principal, ProjectId, Right, Timestamp, counted, duration_text};
 
 use super::persons::alias_of;
 use super::rules::REQUEST_MS;
@@ -65,7 +65,7 @@ impl State {
         }
         if row.as_ref().map_or(0, |it| it.revision) != revision {
             return refused(format!(
-                "somebody else changed environment `{name}` at the same time; review its rules and apply again"
+                "another user changed environment `{name}` at the same time; review its rules and apply again"
             ));
         }
         self.check_room_in_audit()?;
@@ -227,12 +227,8 @@ impl Policy {
             rules.push(format!("required jobs: {}", listed(&self.jobs)));
         }
         if self.approvals > 0 {
-            let noun = if self.approvals == 1 { "approval" } else { "approvals" };
-            rules.push(format!(
-                "requires {} {noun} from {}",
-                self.approvals,
-                listed(&self.approvers)
-            ));
+            let approvals = counted(self.approvals.into(), "approval");
+            rules.push(format!("requires {approvals} from {}", listed(&self.approvers)));
         }
         if self.wait_ms > 0 {
             rules.push(format!("wait timer: {}", duration_text(self.wait_ms)));

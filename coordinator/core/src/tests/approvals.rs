@@ -216,7 +216,7 @@ fn what_can_never_be_met_fails_at_once_and_says_why() {
          0s environment gated jobs=test
          0s environment x approvals=2 of=ada   -> ! invalid `approvals`: `count` is 2, but must be from 1 to the number of approvers (1)
          0s environment x approvals=1 of=zed   -> ! approver `zed` not found; an admin can run `stead person add zed --cert NAME`
-         0s environment dev wait=1s on=0       -> ! somebody else changed environment `dev` at the same time; review its rules and apply again",
+         0s environment dev wait=1s on=0       -> ! another user changed environment `dev` at the same time; review its rules and apply again",
     );
     let cases = [
         ("ship(to=typo) trust=trusted", "environment `typo` not found"),

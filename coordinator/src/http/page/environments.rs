@@ -1,6 +1,7 @@
 //! A project's environments: what waits for whom, what is live since when; and its releases.
 
 use maud::{Html, html};
+use steading_model::counted;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;
@@ -8,7 +9,7 @@ use steading_proto::v1::vote_request::Word;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::parts::{Sign, ago, counted, message, place};
+use super::parts::{Sign, ago, message, place};
 use super::{ANSWER_BYTES_MAX, BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, see_other};
 
@@ -186,7 +187,7 @@ fn target((project, environment): (&str, &str), it: &v1::Target) -> Html {
                     @if sign == Sign::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old --project " (project) } }
                 }
                 @if it.history.len() > 1 {
-                    details { summary.quiet { (counted(it.history.len() - 1, "earlier deployment")) } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "Rolled back" } } } } }
+                    details { summary.quiet { (counted(it.history.len() as u64 - 1, "earlier deployment")) } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "Rolled back" } } } } }
                 }
             }
             div.when { @if let Some(live) = live { "Deployed " br; (ago(live.since_ms)) } }

@@ -1,12 +1,13 @@
 //! For operators: agents, the queue, and what goes out.
 
 use maud::html;
+use steading_model::counted;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
 use tonic::Status;
 
-use super::parts::{Sign, ago, counted, message, query_of, took};
+use super::parts::{Sign, ago, message, query_of, took};
 use super::{CALM_MS, Page, Visitor};
 use crate::http::Fields;
 
@@ -55,7 +56,7 @@ impl Visitor<'_> {
                 @if !pools.problem.is_empty() { p.note.error { (message(&pools.problem)) } }
                 @for it in &pools.pools { p.facts {
                     strong { (it.name) } span { (it.ready) " ready, " (it.starting) " starting, " (it.draining) " draining (maximum " (it.max) ")" }
-                    span { (counted(it.queued, "queued job")) } span.yellow { (message(&it.refusal)) " " (it.pending_reason) }
+                    span { (counted(it.queued.into(), "queued job")) } span.yellow { (message(&it.refusal)) " " (it.pending_reason) }
                 } }
             }
         };

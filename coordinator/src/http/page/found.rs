@@ -2,11 +2,12 @@
 
 use maud::html;
 use steading_base::now_ms;
+use steading_model::counted;
 use steading_model::{duration_s, duration_text};
 use steading_proto::v1;
 use tonic::Status;
 
-use super::parts::{address, ago, counted, either, origin, place, query_of, tests};
+use super::parts::{address, ago, either, origin, place, query_of, tests};
 use super::{Page, Visitor};
 use crate::http::{Fields, ansi};
 
@@ -29,7 +30,7 @@ impl Visitor<'_> {
             @if it.runs == 0 { p.quiet { "No test results yet. Results are read from JUnit XML files that a job writes anywhere in its workspace." } } @else {
                 p.facts {
                     span { (it.passed) " passed and " (it.failures) " failed in " @if run_id > 0 { "run-" (run_id) } @else { "the last run" } }
-                    span { "History covers " (counted(it.runs, "run")) }
+                    span { "History covers " (counted(it.runs.into(), "run")) }
                 }
                 @for (title, all) in [("Failed", &it.failed[..]), ("Flaky", &it.flaky[..]), ("Slowest", &it.slowest[..it.slowest.len().min(10)])] {
                     h3 { (title) }
@@ -104,7 +105,7 @@ impl Visitor<'_> {
         let all = self.insights().list_cached(self.ask(request)).await?.into_inner();
         self.json.note("cached", &all);
         let body = html! {
-            p.quiet { "Cached steps from " (counted(all.runs, "recent run")) ", sorted by time saved." }
+            p.quiet { "Cached steps from " (counted(all.runs.into(), "recent run")) ", sorted by time saved." }
             @if !all.steps.is_empty() { ul.rows { @for it in &all.steps { li {
                 span {}
                 div {
@@ -114,7 +115,7 @@ impl Visitor<'_> {
                         (ago(it.executed_ms)) span { "Cache key " code { (it.action.get(..12).unwrap_or_default()) } } @if !it.why.is_empty() { span { (origin(it)) } }
                     }
                 }
-                div.when { (counted(it.hits, "hit")) " " br; "saved " (duration_text(it.saved_ms)) }
+                div.when { (counted(it.hits.into(), "hit")) " " br; "saved " (duration_text(it.saved_ms)) }
             } } } }
         };
         Ok(Page { next: vec!["stead cache stats".to_owned()], ..Page::tab(name, "Cache", body) })

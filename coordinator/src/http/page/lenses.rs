@@ -5,11 +5,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Html, html};
+use steading_model::counted;
 use steading_model::duration_text;
 use steading_pipeline::outermost;
 use steading_proto::v1::{self, span::Kind};
 
-use super::parts::{Sign, counted, either, kind_label, message, query_of, took};
+use super::parts::{Sign, either, kind_label, message, query_of, took};
 use crate::http::Fields;
 use crate::insights::kind_word;
 
@@ -170,7 +171,7 @@ impl<'a> Lens<'a> {
                     p.facts {
                         @if !said.is_empty() { bdi { (message(said)) } }
                         @if job.attempt > 1 && job.conclusion() != v1::Conclusion::Skipped { span { "Attempt " (job.attempt) } }
-                        @if job.steps_cached > 0 { span { (counted(job.steps_cached, "cached step")) } }
+                        @if job.steps_cached > 0 { span { (counted(job.steps_cached.into(), "cached step")) } }
                     }
                 }
                 div.when { (took(job.started_ms, job.finished_ms)) " " a.to-log href={ "/runs/" (self.run.run_id) "/jobs/" (job.job_id) @if it.sign == Sign::Failed { "#failure" } } { "Log" } }
@@ -294,7 +295,7 @@ impl<'a> Lens<'a> {
                 }
             } }
             @let others = self.all.needs.iter().filter(|it| !places.contains_key(&*it.key)).count();
-            @if others > 0 { p.quiet { (counted(others, "more job")) " not shown" @if left_out > 0 { ", including " (left_out) " nearby that did not fit" } ". Select a job to see its dependencies and dependents." } }
+            @if others > 0 { p.quiet { (counted(others as u64, "more job")) " not shown" @if left_out > 0 { ", including " (left_out) " nearby that did not fit" } ". Select a job to see its dependencies and dependents." } }
         }
     }
 }

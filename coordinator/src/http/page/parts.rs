@@ -1,7 +1,5 @@
 //! What several views show alike.
 
-use std::fmt::Display;
-
 use form_urlencoded::Serializer;
 use maud::{Html, html};
 use steading_base::now_ms;
@@ -147,12 +145,6 @@ pub(super) fn message(text: &str) -> Html {
             @if at.is_multiple_of(2) { (part) } @else if at + 1 < parts.len() { code { (part) } } @else { "`" (part) }
         }
     }
-}
-
-/// `1 run`, `2 runs`.
-pub(super) fn counted(number: impl Display, noun: &str) -> String {
-    let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
 /// The label of a span in a job's timeline.

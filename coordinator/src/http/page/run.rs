@@ -6,6 +6,7 @@ use http_body_util::StreamBody;
 use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
 use maud::{Html, html};
+use steading_model::counted;
 use steading_model::{Digest, duration_text};
 use steading_proto::v1;
 use tonic::Status;
@@ -13,8 +14,7 @@ use tonic::body::Body;
 
 use super::lenses::{LENSES, Lens, Row};
 use super::parts::{
-    Sign, ago, annotations, counted, either, kind_label, message, origin, query_of, tests, took,
-    trail_of,
+    Sign, ago, annotations, either, kind_label, message, origin, query_of, tests, took, trail_of,
 };
 use super::runs::{facts, sign};
 use super::{BUSY_MS, CALM_MS, Page, Visitor};
@@ -57,7 +57,7 @@ impl Visitor<'_> {
             (chooser(&lens, query))
             div.lens { div { (lens.render()) } @if let Some(it) = lens.selected() { (panel(run_id, it)) } }
             p #sums .facts.took {
-                span { (counted(run.jobs.len(), "job")) } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
+                span { (counted(run.jobs.len() as u64, "job")) } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
                 span { (duration_text(all.saved_ms)) " saved by the cache" }
             }
             (left?)

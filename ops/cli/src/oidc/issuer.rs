@@ -41,11 +41,11 @@ enum Verb {
         "    --claim repository_id=123456",
     ])]
     Add(Add),
-    /// List the OIDC issuers that the farm accepts, and print the farm's STEADING_PIN value
+    /// List the OIDC issuers that the farm accepts, and print the farm's certificate fingerprint
     ///
-    /// STEADING_PIN is the fingerprint of the farm's certificate authority. Set it as an
-    /// environment variable in the other CI system's jobs, so that they send their OIDC tokens only
-    /// to this farm.
+    /// The fingerprint identifies the farm's certificate authority. Set it as the environment
+    /// variable STEADING_PIN in the other CI system's jobs, so that the jobs send their OIDC
+    /// tokens only to this farm.
     #[command(after_help = examples!["stead issuer list"])]
     List,
     /// Update the farm's copy of a CI system's public signing keys, for all issuers that have the
