@@ -1,7 +1,8 @@
 //! Machine-readable reasons on gRPC errors.
 //!
-//! A status code alone does not always tell a client what to do next. Such a status also carries
-//! a [`Reason`] in its metadata, so that no client depends on the wording of a message.
+//! A status code alone does not always tell a client what to do next. In those cases, the status
+//! also carries a [`Reason`] in its metadata, so that no client depends on the wording of a
+//! message.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};

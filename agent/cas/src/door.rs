@@ -1,21 +1,22 @@
-//! The cache proxy: one loopback port at which unmodified build tools find a remote cache, each in
-//! its own protocol. The proxy is backed by this machine's store and by the farm.
+//! The cache proxy: a remote cache for unmodified build tools, which serves each tool's own
+//! protocol on one loopback port. The proxy is backed by this machine's store and by the farm.
 //!
 //! HTTP/1.1 serves the key-value caches of the `keyed` module. HTTP/2 serves the cache services of
 //! the Remote Execution API (REAPI) and the Remote Asset API.
 //!
 //! # Design
 //!
-//! Every request needs a token. HTTP/1.1 clients send it as `Authorization`. REAPI clients send it
-//! as the instance name, because every client can set that.
+//! Every request needs a token. HTTP/1.1 clients send it as `Authorization`. REAPI clients send the
+//! token as the instance name, because every REAPI client can set an instance name.
 //!
-//! Each job gets its own proxy, with its own port and token, instead of sharing one per machine.
-//! The scope that a job may write is therefore fixed when the proxy starts, and the job's access
-//! ends with the proxy. Each tool has its own scope below the job's.
+//! Each job gets its own proxy, with its own port and token, instead of sharing one proxy per
+//! machine. The part of the cache that the job may write (its scope) is therefore fixed when the
+//! proxy starts, and the job's access ends with the proxy. Each tool gets a separate section of the
+//! job's scope.
 //!
-//! Under `stead run`, the proxy syncs blobs to disk, because artifacts may share them. It does not
-//! sync action cache entries. An entry that a power failure tears fails its checksum and counts as
-//! a miss.
+//! Under `stead run`, the proxy syncs blobs to disk, because an artifact may refer to the same
+//! blobs. The proxy does not sync action cache entries. If a power failure leaves an entry partly
+//! written, the entry fails its checksum and counts as a miss.
 
 mod corked;
 mod keyed;

@@ -1,9 +1,9 @@
 //! The tiered store that a coordinator serves: its local store in front of the object store
 //! (`origin`) that all coordinators share.
 //!
-//! With an object store, the local store is a bounded cache that may lose any blob, so it is not
-//! synced to disk. A write is acknowledged only when it is durable in the object store. Without an
-//! object store, the local store holds the only copy and is synced.
+//! With an object store, the local store is a bounded cache that may lose any blob, so the local
+//! store is not synced to disk. A write is acknowledged only when it is durable in the object
+//! store. Without an object store, the local store holds the only copy and is synced.
 //!
 //! The cache proxy uses the same type, with the machine's store in front of the farm. See the
 //! `upstream` module.

@@ -4,10 +4,10 @@
 //! # Design
 //!
 //! Each project has its own namespace of blobs and results, called a space (`cas/@7/...` for
-//! project 7). A space is only a handle on the one store, index and size limit (`Store::of`,
-//! `Front::of`, `Blobs::of`), so a new project costs nothing to set up. The coordinator's cache
-//! services get their space only from `coordinator/src/access/cache.rs`, which maps instance names
-//! to spaces.
+//! project 7). All spaces share one store, index and size limit. A space is only a handle on that
+//! store (`Store::of`, `Front::of`, `Blobs::of`), so a new project costs nothing to set up. The
+//! coordinator's cache services get their space only from `coordinator/src/access/cache.rs`, which
+//! maps instance names to spaces.
 //!
 //! The space `@0` keeps the exact layout that farms had before projects existed. No space is shared
 //! between projects, so each project fetches its own copy of a third-party action.

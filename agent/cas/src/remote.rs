@@ -3,10 +3,10 @@
 //!
 //! # Retries
 //!
-//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers, so
-//! that no caller can forget to handle an election. A cached step adds a longer wait of its own,
-//! because giving up would execute the step twice. A cache proxy does not retry, because the build
-//! tool has its own timeout.
+//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers. The
+//! retry is built into the client, so that callers do not each have to handle a leader election. A
+//! cached step adds a longer wait of its own, because giving up would execute the step twice. A
+//! cache proxy does not retry, because the build tool has its own timeout.
 //!
 //! An agent's client does not retry if the server reports that its object store is full or
 //! read-only (`OUT_OF_ORDER`), because a cached step can continue without the cache. A caller that

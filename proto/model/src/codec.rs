@@ -3,8 +3,8 @@
 //! - Canonical: equal values have equal bytes, so replicas can compare hashes. Protobuf is not used
 //!   because it does not guarantee this.
 //! - Additive: a record is prefixed by its length, and a reader skips the fields that a later
-//!   version appended. A missing field takes its `Decode::missing` value, or is an error if it has
-//!   none.
+//!   version appended. A missing field takes its `Decode::missing` value, or is an error if its
+//!   type defines no such value.
 //! - Bounded: a length is checked against the remaining input before anything is allocated.
 //!
 //! Integers are LEB128 in the shortest form, and a longer form is rejected. A string or a list is a

@@ -1,7 +1,8 @@
 //! Decides which certificates are trusted.
 //!
-//! Every CA in the bundle is a trust anchor, regardless of who signed that CA. Verification does
-//! not continue to the root of the founding coordinator, because that coordinator may leave.
+//! Every CA in the bundle (the farm's list of trusted CAs) is a trust anchor, regardless of who
+//! signed that CA. Verification does not continue up to the root CA of the cluster's first
+//! coordinator, because that coordinator may leave.
 //!
 //! A server accepts only certificates that an anchor signed directly. A CA that is removed from the
 //! bundle therefore loses trust at once, even if another CA once signed it.
@@ -11,16 +12,18 @@
 //!
 //! # Exceptions on coordinators
 //!
-//! A coordinator accepts another coordinator whose chain leads through CAs that this cluster
-//! created after all the CAs that it knows. Learning of CAs only from the Raft log would not work:
-//! a coordinator that was offline while another joined may have to get the log from the new
-//! coordinator, and may be needed for a quorum.
+//! A coordinator accepts another coordinator whose certificate chain passes through unknown CAs, if
+//! this cluster created those CAs later than every known CA. Learning of CAs only from the Raft log
+//! would not work. A coordinator that was offline while a new coordinator joined may have to get
+//! the log from the new coordinator, and may be needed for a quorum.
 //!
-//! - Older CAs are not followed. They may be retired and forgotten, because the list of retired CAs
-//!   is bounded.
-//! - CAs with other names are not followed, because an operator's CA may have signed them.
-//! - Until it has caught up, the coordinator also accepts a coordinator that joined and was denied
-//!   while it was offline. The same applies to a coordinator that it already knew.
+//! - A chain through an older unknown CA is rejected. That CA may have been retired and then
+//!   dropped from the list of retired CAs, which has a size limit.
+//! - A chain is also rejected if the subject of an unknown CA does not name this cluster, because
+//!   an operator's CA may have signed unrelated CAs.
+//! - A coordinator that was offline learns of new entries in the deny list only when it catches up.
+//!   Until then, it accepts a coordinator that was denied in the meantime, whether the denied
+//!   coordinator is new or was already known.
 //!
 //! A coordinator also accepts an expired certificate from a retired CA. Such a certificate can only
 //! be used to request a new one, for a key that the farm knows.

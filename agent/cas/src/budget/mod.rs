@@ -3,28 +3,31 @@
 //!
 //! # Design
 //!
-//! The server weighs a call before it holds the call's bytes. It weighs a request by the length
-//! prefix of each message, and a response by the sizes of the blobs that the response will contain.
-//! Buffers do not shrink, so a call keeps its peak weight until its last byte is sent or the call
-//! is interrupted. A caller that stops reading keeps its share but gets no more.
+//! The server estimates a call's memory use (its weight) before it buffers the call's bytes. A
+//! request's weight comes from the length prefix of each message. A response's weight comes from
+//! the sizes of the blobs that the response will contain. Buffers do not shrink, so a call keeps
+//! its peak weight until its last byte is sent or the call is interrupted. A caller that stops
+//! reading keeps the memory that it has reserved, but gets no more.
 //!
-//! All blob transfers share one budget. A quarter of the budget is reserved for callers that hold
-//! nothing yet. Of the rest, no caller may take more than remains free (dynamic thresholds:
-//! Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). Other calls have a limit per caller.
+//! All blob transfers share one budget. A quarter of the budget is reserved for callers that have
+//! no blob transfer in progress. A caller may hold only as much of the rest as it leaves free for
+//! other callers (dynamic thresholds: Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). Calls that are
+//! not blob transfers count against a separate limit for each caller.
 //!
 //! A request that does not fit is rejected with an `UNAVAILABLE` status that `is_busy` recognizes,
-//! and our clients retry it. Older and third-party clients retry as after any `UNAVAILABLE`.
-//! Queueing the request would not work, because its bytes would wait in the HTTP/2 window of the
-//! connection. That window is memory too, and the calls that were admitted need it.
+//! and our clients retry it. Older and third-party clients retry as they do after any other
+//! `UNAVAILABLE` status. Queueing the request would not work, because its bytes would wait in the
+//! HTTP/2 window of the connection. That window also uses memory, and a full window would block the
+//! admitted calls on the same connection.
 //!
 //! # Limits
 //!
 //! The budget applies to calls over TLS. It protects against a fleet's load and against
 //! unauthenticated callers, but an authenticated caller can still use more memory on purpose:
 //!
-//! - List entries are counted only in cache requests. The decoded size of other requests is not
-//!   weighed.
-//! - Trees and zstd windows are not weighed.
+//! - The entries of repeated fields are counted only in cache requests. For other requests, the
+//!   budget ignores the size after decoding.
+//! - The budget ignores the memory for directory trees and zstd windows.
 
 mod client;
 mod layer;

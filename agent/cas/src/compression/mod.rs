@@ -14,14 +14,15 @@
 //!   threads that also serve heartbeats.
 //! - Blobs are uncompressed at rest, where they are hard-linked and copied. They are also
 //!   uncompressed between the agents of a zone.
-//! - A log crosses the network twice: live to the leader, and as a blob to any coordinator. Having
-//!   a single way to make data durable is worth those bytes.
+//! - A log crosses the network twice: live to the leader, and as a blob to any coordinator. The
+//!   second copy is worth its cost, because logs then become durable in the same way as all other
+//!   data.
 //!
 //! # Compatibility and security
 //!
 //! - An older client does not request compression, and an older server does not offer it.
-//! - An older server that has just replaced a newer one rejects a compressed request before reading
-//!   it. The caller then gets a retryable error.
+//! - If an older server has just replaced a newer server, it may receive a compressed request. It
+//!   rejects the request without reading it. The caller then gets a retryable error.
 //! - If a stream breaks, the incomplete message is not passed on.
 //! - A hostile message can expand only by a bounded factor, and the next message is not expanded
 //!   until the reader asks for it.

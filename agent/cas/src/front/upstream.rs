@@ -3,14 +3,15 @@
 //!
 //! # Design
 //!
-//! - A write is acknowledged at once and uploaded in the background. Blobs are uploaded before the
-//!   results that were written after them.
+//! - A write is acknowledged at once and uploaded in the background. An action result is uploaded
+//!   only after all blobs that were written before it.
 //! - An upload that the farm does not accept is counted and dropped.
-//! - A lookup that the farm does not answer in time is a miss, and the proxy then stops asking the
-//!   farm for a while. The proxy does not wait for an election, because the build tool has its own
-//!   timeout.
-//! - A hit is remembered for ten seconds, as a coordinator remembers a hit from the object store. A
-//!   miss is never remembered.
+//! - A lookup that the farm does not answer in time is a miss. The proxy then stops asking the farm
+//!   for one second, and doubles that backoff after each consecutive failure, up to 128 seconds.
+//!   The proxy does not wait for the coordinators to elect a leader, because the build tool has its
+//!   own timeout.
+//! - The proxy remembers a hit for ten seconds. A coordinator does the same for hits from the
+//!   object store. A miss is never remembered.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,20 +1,22 @@
 //! The garbage collector. It deletes action results that have not been used for a long time, and
 //! blobs that are unreachable.
 //!
-//! The collector handles one space at a time. It lists the blobs, marks those that are reachable
-//! from the roots and the results, and lists the blobs again to sweep them.
+//! The collector handles one space (a project's namespace of blobs and results) at a time. It lists
+//! the blobs and marks every blob that is reachable from a GC root or an action result. It then
+//! lists the blobs again to sweep the unmarked blobs.
 //!
 //! # Design
 //!
-//! - Marking is exact, so the collector can also report blobs that are missing. It needs nine bytes
-//!   of memory per blob of the largest space.
+//! - Marking is exact, so the collector can also report blobs that are missing. Marking needs nine
+//!   bytes of memory for each blob in the largest space.
 //! - The coordinator computes the roots from its state (`coordinator/src/collector.rs`). Roots are
 //!   not stored as objects. A feature that refers to blobs in a new way must add its roots there,
 //!   or its blobs are deleted.
 //! - The protocol in `origin/condemned.rs` keeps the collector from deleting a blob that a client
-//!   is writing or referring to. Requiring clients to upload condemned blobs again within a time
-//!   window would be weaker: a client would need a copy of a blob to keep it, and clocks would be
-//!   compared.
+//!   is writing or referring to. The alternative is to require that clients upload a blob again
+//!   within a time window after it is scheduled for deletion. That design is weaker: a client could
+//!   keep a blob alive only if it had a copy, and correctness would depend on comparing the clocks
+//!   of different machines.
 //! - `collect/simulation.rs` tests this code in virtual time, because the farm's simulator has no
 //!   blobs.
 

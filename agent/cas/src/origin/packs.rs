@@ -1,5 +1,5 @@
-//! Packs of small blobs in a bucket. A request to the bucket costs more than the bytes of a small
-//! blob, so blobs that arrive together are stored as one object.
+//! Packs of small blobs in a bucket. For a small blob, the request to the bucket costs more than
+//! the bytes do. Blobs that arrive together are therefore stored as one object, called a pack.
 //!
 //! # Protocol
 //!
@@ -8,14 +8,14 @@
 //!    hash of the index.
 //! 2. A log in the bucket (the `news` module) lists the valid packs. A blob is acknowledged only
 //!    when its pack is in that log.
-//! 3. A coordinator that is asked for a small blob that it does not know reads the log first.
+//! 3. When a coordinator is asked for an unknown small blob, it reads the log before it responds.
 //! 4. A pack is deleted only after the log records its removal. A reader that does not find a pack
 //!    reads the log and looks the blob up again.
 //!
 //! # Design
 //!
-//! A pack holds the blobs of one request. No timer collects more, because agents already upload in
-//! batches.
+//! A pack holds the blobs of one request. The coordinator does not wait for more blobs to fill a
+//! pack, because agents already upload in batches.
 //!
 //! Coordinators learn of packs from the log and not from each other. Every coordinator therefore
 //! finds an acknowledged blob, even across a network partition.

@@ -5,21 +5,21 @@
 //!
 //! 1. The client sends a four-byte big-endian length and REAPI's `BatchReadBlobsRequest`. The
 //!    instance name is a ticket (see `ticket.rs`).
-//! 2. The peer sends one byte: `HERE` if the blobs follow, `BUSY`, `FULL` or `DENIED`. The last two
-//!    end the connection.
+//! 2. The peer sends one status byte: `HERE` (the blobs follow), `BUSY` (too many requests), `FULL`
+//!    (too many connections) or `DENIED`. `FULL` and `DENIED` end the connection.
 //! 3. For each 1 MiB piece of each blob, the peer sends either `HERE` and the bytes, or `LACKED`,
-//!    which ends that blob.
+//!    which reports the blob as missing and skips its remaining pieces.
 //! 4. The peer sends the last piece of a blob only after it has verified the whole blob.
 //!
 //! # Design
 //!
 //! REAPI's gRPC services would be slower, whatever the HTTP/2 settings, because one thread gathers
-//! a batch and another hashes and writes it. Here the thread that decrypts a piece also hashes and
-//! writes it, while the piece is still in the CPU cache. The remaining costs are encryption,
-//! hashing and the kernel.
+//! a batch and another thread hashes and writes the batch. In this protocol, the thread that
+//! decrypts a piece also hashes and writes it, while the piece is still in the CPU cache. The
+//! remaining costs are encryption, hashing and the kernel.
 //!
 //! Each concurrent request needs its own connection, and connecting counts toward the 200 ms in
-//! which a peer must start its response. Peers therefore have to be close to each other.
+//! which a peer must start its response. The network latency between peers therefore has to be low.
 //!
 //! The tests run both ends in virtual time, because the farm's simulator has no blobs.
 //!
@@ -30,8 +30,8 @@
 //! - Delay, lost connection or power failure: a connection is reused only after a complete
 //!   response, so a response is never matched to the wrong request. The client keeps the blobs that
 //!   arrived whole.
-//! - Corrupt blob on the peer's disk: because of rule 4, the peer reports the blob as missing and
-//!   is not mistaken for a hostile peer.
+//! - Corrupt blob on the peer's disk: because of the check in step 4 of the protocol, the peer
+//!   reports the blob as missing and is not mistaken for a hostile peer.
 //! - Stalled client: the peer drops the request and frees its capacity.
 //! - Different protocol version: ALPN names this version, and a client accepts no other.
 

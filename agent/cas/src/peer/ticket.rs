@@ -2,17 +2,17 @@
 //!
 //! 1. The peer generates a key when it starts and sends the key only to the leader. As a result, no
 //!    secret has to be in the Raft log or in the `Welcome` message.
-//! 2. The leader gives a requesting agent the ticket `@7/END/HASH`. The hash is keyed, and covers
-//!    the project, the expiry time and the agent's name.
+//! 2. The leader gives a requesting agent the ticket `@7/END/HASH`. The hash is keyed with the
+//!    peer's key, and covers the project, the expiry time and the agent's name.
 //! 3. The agent sends the ticket as the instance name of its requests. The peer takes the agent's
-//!    name from its certificate.
+//!    name from the agent's certificate.
 //!
 //! # Failure cases
 //!
 //! - A stolen ticket is useless with another certificate.
 //! - A ticket expires after ten minutes by the peer's clock, or when the peer's process exits.
-//! - A former leader may still issue tickets, but like any leader only to agents that had a lease
-//!   in the project.
+//! - A former leader may still issue tickets. Like any leader, it issues them only to agents that
+//!   had a lease in the project.
 
 use steading_model::Space;
 

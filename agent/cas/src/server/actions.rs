@@ -125,8 +125,8 @@ impl Results for ActionCacheService {
     }
 }
 
-/// How the action is executed, according to its `Action` message. Empty if that message is missing
-/// or invalid: moon 2.5.5 stores other data under an action's digest.
+/// The platform properties in the action's `Action` message. Empty if that message is missing or
+/// invalid, because the build tool moon 2.5.5 stores other data under an action's digest.
 async fn platform_of(
     front: &Front,
     function: DigestFunction,

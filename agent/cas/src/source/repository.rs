@@ -1,5 +1,5 @@
-//! The Git repository that accompanies a source snapshot, and how an agent turns it into a job's
-//! `.git`.
+//! The Git repository that accompanies a source snapshot, and how an agent turns that repository
+//! into a job's `.git`.
 //!
 //! The repository is a tree in the CAS. It contains `objects`, the `index`, and one directory for
 //! each requested `Depth`, with the shallow boundary and the refs for that depth. The user's
@@ -9,24 +9,26 @@
 //!
 //! - The agent writes the packs, the refs and the index itself, and never runs Git for this. The
 //!   index gets the timestamps of the files that the agent has just written.
-//! - A submission includes as much history as the workflow's checkouts request. For an action that
-//!   may check out, it includes one commit, and Git fetches whatever else that action needs.
+//! - A submission includes as much history as the workflow's checkouts request. If the workflow
+//!   uses an action that might check out the repository, the submission includes one commit, and
+//!   Git fetches any other history that the action needs.
 //! - Uncommitted changes are in the index, so `git diff` shows only what the job changed.
-//! - A job has no `.git` if the source is only a part of a repository, or if it has no commit.
+//! - A job has no `.git` if the source is only a part of a repository, or if the repository has no
+//!   commit.
 //!
 //! # Filtered files
 //!
-//! If the source has Git LFS files, the checkout waits for the next second before it writes the
-//! index. Git then trusts the timestamps of those files and does not need the LFS filter. The
-//! alternatives do not work:
+//! If the source has Git LFS files, the checkout waits until the clock reaches the next second
+//! before it writes the index. Git then trusts the timestamps of those files and does not need the
+//! LFS filter. The alternatives do not work:
 //!
 //! - Marking the files as assumed unchanged would hide what steps write to them.
 //! - Backdating the files would cause `make` to rebuild them.
 //! - `core.checkStat=minimal` would avoid a false change after `chmod`, but Git would miss a file
 //!   that was moved over another.
 //!
-//! Files that any other filter changed are marked as assumed unchanged, because they may be
-//! decrypted and must not be committed.
+//! If a Git filter other than LFS changed a file, the file is marked as assumed unchanged. Such a
+//! file may contain decrypted data, which must not be committed.
 
 use std::fs::File;
 use std::io::{self, Write as _};

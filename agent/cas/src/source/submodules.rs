@@ -9,12 +9,12 @@
 //!
 //! The tree of the source's repository has a file that lists the submodules, parents first. Each
 //! entry is `COMMIT LEVEL PATH` followed by a NUL. If the repository of submodule number N is
-//! included, it is the subtree `submodule-N`, in the same format as the parent's.
+//! included, it is the subtree `submodule-N`, in the same format as the parent repository's tree.
 //!
 //! # Failure cases
 //!
-//! - An older agent knows neither the list nor the subtrees, and leaves the files in place.
-//! - A hostile list is bounded in size and cannot lead outside the job's workspace.
+//! - An older agent ignores the list and the subtrees, and leaves the submodules' files in place.
+//! - A malicious list is limited in size, and its paths cannot point outside the job's workspace.
 //! - A submodule whose repository was not included is emptied, so that Git can fetch it.
 
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Replaces the symbolic links in an in-memory tree with copies of their targets, as GitHub's
 //! runner does in an action's repository.
 //!
-//! If the links form a cycle or exceed a limit, all of them stay links. Replacing only some would
-//! break both the actions that expect copies and the actions that expect links.
+//! If the links form a cycle or exceed a limit, no link is replaced. Replacing only some links
+//! would break both the actions that expect copies and the actions that expect links.
 
 use super::{DEPTH_MAX, Entry, FileEntry, Folder};
 

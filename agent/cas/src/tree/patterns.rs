@@ -1,8 +1,8 @@
 //! Glob patterns that select parts of a tree.
 //!
-//! A cached step sees `.git`, and has it in its key, only if a pattern names it. `**` does not
-//! match it. Git's index contains timestamps, so a step that needs cache hits has to exclude the
-//! index: `['.git', '!.git/index']`.
+//! `.git` is visible to a cached step, and is part of the step's cache key, only if a pattern names
+//! `.git` explicitly. `**` does not match `.git`. Git's index contains timestamps, so a step that
+//! needs cache hits has to exclude the index: `['.git', '!.git/index']`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
