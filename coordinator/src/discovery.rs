@@ -1,16 +1,18 @@
 //! Lets coordinators that start with identical arguments find each other in the object store.
 //!
-//! Coordinators share the object store anyway. Unlike Kubernetes Secrets, it also works on plain
-//! machines and requires no Kubernetes permissions.
+//! Coordinators share the object store anyway. Unlike Kubernetes Secrets, the object store also
+//! works outside Kubernetes and requires no Kubernetes permissions.
 //!
 //! # Protocol
 //!
-//! 1. Each coordinator first stores a permanent name in its data directory.
-//! 2. If no farm exists, the coordinator that creates the object `founder` with its name creates
-//!    the farm. After a crash, that coordinator resumes.
+//! 1. Each coordinator first generates a permanent name for itself, and stores the name in its data
+//!    directory.
+//! 2. If no farm exists, each coordinator tries to create the object `founder`, containing its
+//!    name. The coordinator that succeeds creates the farm. If that coordinator crashes, it finds
+//!    its name in `founder` when it restarts, and resumes.
 //! 3. The other coordinators wait for the object `way-in`, which holds the coordinators' addresses
-//!    and a join token. They read it again until they have joined, because its contents may be
-//!    stale.
+//!    and a join token. They keep rereading `way-in` until they have joined, because the addresses
+//!    and the token may be stale.
 //! 4. The leader rewrites `way-in` if it is missing or outdated, or if half of the token's lifetime
 //!    or uses are spent.
 //! 5. A `way-in` written by an old leader still works. Tokens are valid across the farm, and

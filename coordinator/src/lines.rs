@@ -1,9 +1,11 @@
 //! Reads logs by line number, and finds the line that explains why a step failed.
 //!
-//! A log is scanned once. After that, any part of it takes two or three reads, whatever its length.
+//! A log is scanned once to build an index of its lines. After that, fetching any part of the log
+//! takes two or three reads, however long the log is.
 //!
-//! The leader scans a log on first request, and before it reports a failure. The index is not
-//! stored, so it does not depend on the version of the agent that wrote the log.
+//! The leader scans a log when the log is first requested, and also before the leader reports a
+//! failure. The index is not stored, so it does not depend on the version of the agent that wrote
+//! the log.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,11 +1,11 @@
 //! Tracks agents that keep losing jobs.
 //!
 //! Placement prefers other agents for new jobs. Operators are notified once a lost job has finished
-//! on another agent, which shows that the job was not the cause.
+//! on another agent, which shows that the job itself did not cause the loss.
 //!
-//! These agents are not ejected as a load balancer would eject a server. The jobs may be the cause,
-//! so an untrusted job could otherwise disable the whole farm. An agent stops taking jobs only
-//! because of its own health checks.
+//! The farm does not eject an agent that loses jobs, as a load balancer would eject a failing
+//! server. A job can itself cause the loss, so ejection would let an untrusted job disable the
+//! whole farm. An agent stops taking jobs only because of its own health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,11 +5,11 @@
 //!
 //! Without an object store, the coordinator's local store has the only copy. Eviction then keeps
 //! the blobs of runs in progress. It also keeps the logs and artifacts of the newest finished runs,
-//! up to half of the store, because they cannot be re-created. Other blobs are evicted least
-//! recently used first.
+//! up to half of the store, because logs and artifacts cannot be re-created. Other blobs are
+//! evicted least recently used first.
 //!
-//! Blobs are not pinned as they arrive. The list is computed when an eviction is due, because
-//! evictions are rare and the list is then exact.
+//! Blobs are not pinned as they arrive. Instead, the list is computed just before each eviction.
+//! Evictions are rare, and a freshly computed list is exact.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Weak};

@@ -1,14 +1,15 @@
 //! Checks that the configured object store is usable and is shared by the whole cluster.
 //!
 //! The first coordinator of a cluster writes a marker into the object store, and the other
-//! coordinators must find it. Otherwise a directory of the same name on another machine, or one
-//! that is not mounted yet, would split the cluster's blobs while each half looked healthy. A
-//! coordinator that has seen the marker once requires it from then on. The `signs` module detects a
-//! copy of the object store, which has the marker too.
+//! coordinators must find the marker there. Otherwise a directory of the same name on another
+//! machine, or a directory that is not mounted yet, would split the cluster's blobs while each half
+//! looked healthy. A coordinator that has seen the marker once requires it from then on. A copy of
+//! the object store contains the marker too, so the `signs` module detects copies separately.
 //!
-//! A coordinator with a failing object store gives up leadership only if its own probe fails and
-//! another voter's store works. Failed reads and writes of jobs are reported but do not count. If
-//! they did, leadership would rotate endlessly in a cluster whose object store is full.
+//! A coordinator with a failing object store gives up leadership only if its own health check of
+//! the store fails and another voting coordinator can use the store. Failures to read or write job
+//! data are reported, but do not make a coordinator give up leadership. If they did, leadership
+//! would rotate endlessly in a cluster whose object store is full.
 
 use std::path::Path;
 use std::pin::pin;

@@ -1,11 +1,11 @@
 //! The agents that are connected now, and the channels to them.
 //!
-//! An agent that declines an offer gets no further offer during a backoff period. The cause lies
+//! An agent that declines a job offer gets no further offer during a backoff period. The cause lies
 //! with the agent, so the job does not use up an attempt.
 //!
 //! An agent can also report in advance that it is unhealthy (`Unfit`). `stead status` shows this,
-//! and placement prefers other agents. The agent can still receive offers. They show it that jobs
-//! are waiting, so that it can stop a job that keeps its disk full.
+//! and placement prefers other agents. The agent can still receive offers. The offers signal that
+//! jobs are waiting, so that the agent can stop a running job that is keeping its disk full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

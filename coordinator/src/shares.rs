@@ -1,4 +1,5 @@
-//! Tracks which agents have a large tree, so that other agents can fetch it from those peers.
+//! Tracks which agents have each large directory tree, so that other agents can fetch the tree from
+//! those agents (their peers) instead of from a coordinator.
 //!
 //! This information is only in the leader's memory. If it is lost, late or false, the only cost is
 //! that the coordinators serve more bytes.
@@ -8,10 +9,12 @@
 //! - An agent's request for peers also announces the agent as a peer, so a peer may not have the
 //!   whole tree yet.
 //! - An agent announces every large tree that a job uses, not only the trees that it has to
-//!   download. After a small commit no agent is missing much, so no peer would be listed otherwise.
-//! - Each peer generates the key for its own tickets, so no such secret is in the Raft log.
-//! - A peer is no longer listed after two agents report corrupt data from it, until it restarts.
-//!   The reports are not verified, because a false report costs only bandwidth.
+//!   download. Otherwise the tree of a small commit would have no peers, because every agent
+//!   already has most of its files.
+//! - An agent needs a ticket, signed by the leader, to fetch from a peer. Each peer generates the
+//!   key that signs the tickets for that peer, so the Raft log contains no ticket keys.
+//! - Once two agents report corrupt data from a peer, the peer is not listed again until it
+//!   restarts. The reports are not verified, because a false report costs only bandwidth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};

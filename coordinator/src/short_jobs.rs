@@ -1,18 +1,18 @@
-//! Extra leases that the agent of `stead run` may hold ahead for a matrix of short jobs.
+//! Lets the agent of `stead run` lease extra jobs in advance when it runs a matrix of short jobs.
 //!
-//! An agent holds leases ahead so that the next job is ready when a slot becomes free. Short jobs
-//! need many such leases, so that their completions can be committed together. Long jobs need few,
-//! for these reasons:
+//! An agent leases jobs in advance so that the next job is ready when a slot becomes free. Short
+//! jobs need many advance leases, so that their completions can be committed to the Raft log
+//! together. Long jobs should get few advance leases, for these reasons:
 //!
 //! - No job can overtake a leased job, whatever its priority.
-//! - `stead explain` reports a leased job as running.
-//! - A leased job that is cancelled counts as an attempt.
+//! - `stead explain` reports a leased job as running, even before the job starts.
+//! - Cancelling a leased job counts as an attempt of that job.
 //!
-//! The dispatcher therefore grants one extra lease for each job of the same matrix that has just
-//! finished. If a matrix changes from short jobs to long jobs, the first long jobs still get the
-//! extra leases.
+//! The dispatcher therefore grants one extra lease for each job of the same matrix that finished in
+//! the last 50 ms. If a matrix changes from short jobs to long jobs, the first long jobs still get
+//! the extra leases.
 //!
-//! Agents of a farm hold no leases ahead unless `--leases-ahead` is set, because another agent
+//! Agents of a farm lease no jobs in advance unless `--leases-ahead` is set, because another agent
 //! could have run those jobs.
 
 use std::collections::{BTreeSet, VecDeque};

@@ -5,14 +5,16 @@
 //!
 //! # Protocol
 //!
-//! 1. `stead restore --take-over` writes the object `taken-over/OLD`, which names the new cluster.
+//! 1. `stead restore --take-over` writes the object `taken-over/OLD`, where `OLD` is the old
+//!    cluster's ID. The object contains the new cluster's ID.
 //! 2. If that object already names another cluster, for example because one backup was restored
 //!    twice, that cluster is taken over too. So is every cluster that continued from the old one
 //!    without a takeover, as after `stead recover`.
-//! 3. A coordinator of a cluster that was taken over refuses to start, and a running one exits.
-//! 4. A coordinator that cannot read the object store keeps running but accepts no runs. The object
-//!    is not a lock.
-//! 5. Nothing else changes. Deleting the object makes the old farm usable again.
+//! 3. A coordinator of a cluster that was taken over refuses to start, or exits if it is already
+//!    running.
+//! 4. A coordinator that cannot read the object store keeps running but accepts no runs. The
+//!    `taken-over` object is not a lock.
+//! 5. A takeover changes nothing else. Deleting the object makes the old farm usable again.
 
 use std::time::Duration;
 

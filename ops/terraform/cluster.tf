@@ -22,8 +22,8 @@ locals {
 resource "google_container_cluster" "this" {
   # checkov 3.3.30 recognizes Dataplane V2 only in a cluster that also has a `network_policy` block.
   # checkov:skip=CKV_GCP_12:Dataplane V2 enforces policies, and GKE refuses `network_policy` beside it.
-  # checkov:skip=CKV_GCP_61:A node has one pod of ours: nothing passes between two pods of a node that is worth a log.
-  # checkov:skip=CKV_GCP_65:That takes a group of the operator's domain. Who may enter the cluster, IAM says.
+  # checkov:skip=CKV_GCP_61:Each node runs one Steading pod, so intranode flow logs add nothing.
+  # checkov:skip=CKV_GCP_65:RBAC groups need a Google group in your domain. IAM controls access.
   name                = "steading"
   location            = var.region
   node_locations      = var.zones

@@ -1,6 +1,6 @@
-# Terraform creates nothing inside the Kubernetes cluster and keeps no secret in its state. It
-# passes the names of its resources on as a kustomization, so the same manifests work for every
-# cluster.
+# Terraform creates nothing inside the Kubernetes cluster and keeps no secret in its state.
+# Terraform outputs a kustomization that contains the names of the cloud resources, so the same
+# manifests work for every cluster.
 
 locals {
   registry = "${var.region}-docker.pkg.dev/${var.project}/${google_artifact_registry_repository.images.repository_id}"

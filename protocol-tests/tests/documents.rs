@@ -1,4 +1,5 @@
-//! Checks that each row of the compatibility page names a test that exists, or gives a reason.
+//! Checks that each row of the compatibility page names a test that exists, or gives the reason why
+//! the row has no test.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Checks the links of every Markdown page, and the pages that messages and alerts refer to.
+//! Checks the links in every Markdown page, and checks that every page named in a message or an
+//! alert exists.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -78,7 +79,8 @@ fn every_page_that_code_or_an_alert_names_exists() {
     assert!(checked > 40, "only {checked} references were found");
 }
 
-/// Why `link` on `page` is broken. Of links to other sites, only a known bad one is noticed.
+/// The reason why `link` on `page` is broken, if it is. An external link is reported only if it
+/// points to `github.com/steading/`, which does not exist.
 fn fault(page: &Path, link: &str) -> Option<&'static str> {
     if link.contains("://") {
         return link.contains("github.com/steading/").then_some("that repository does not exist");

@@ -1,5 +1,5 @@
-//! The house rules that Cargo and clippy do not keep: which crate may import which, and
-//! that every dependency has its reason.
+//! Checks repository rules that Cargo and Clippy do not enforce. For example, each crate may import
+//! only certain other crates, and every dependency needs a comment that says why it is used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

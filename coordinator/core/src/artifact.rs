@@ -4,8 +4,9 @@
 //! Another job can replace it only with `overwrite`, or after a retry of the run has queued the
 //! owning job again.
 //!
-//! When a retry plans a job again, the old job's artifacts stay until they are recorded again. The
-//! job may need an artifact that it overwrote in its earlier attempt.
+//! When a retry plans a job again, each artifact of the old job stays until a new artifact with the
+//! same name is recorded. The artifacts are not deleted earlier because the job may need to read an
+//! artifact that it overwrote in its previous attempt.
 
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{FailureClass, JobId};

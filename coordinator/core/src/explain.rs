@@ -1,9 +1,10 @@
-//! Explains why a job waits, from the state and the set of connected agents.
+//! Explains why a job waits, based on the replicated state and the set of connected agents.
 //!
-//! The only decision made here is which jobs fail as unplaceable: those that no known agent could
-//! ever run. An agent that has left still counts as known until it is removed. A job that only such
-//! agents could run is reported by `stead status` but stays queued. `apply` checks this rule before
-//! it fails a job, so changing the rule requires a new feature level.
+//! This module makes only one decision: a job fails as unplaceable if no known agent could ever run
+//! it. An agent that has left still counts as known until it is removed. If only agents that have
+//! left could run a job, `stead status` reports the job, but the job stays queued. The state
+//! machine (`apply`) checks this rule before it fails a job, so changing the rule requires a new
+//! feature level.
 
 mod wait;
 

@@ -1,19 +1,23 @@
 //! Concurrency groups: which member runs, which members wait, and which are cancelled.
 //!
-//! A run or job joins its group when it could start, and leaves the group when it has finished. One
-//! member runs. The others wait in line, and none of their jobs is placed.
+//! A run or job joins its group when it is otherwise ready to start, and leaves the group when it
+//! has finished. One member runs. The other members wait in line, and none of their jobs is
+//! assigned to an agent.
 //!
 //! # Design
 //!
 //! - A job keeps its group across all its attempts. Otherwise the loss of an agent would let
 //!   another member start between two attempts.
-//! - A job leaves its group with its last lease. The resource that the group protects is therefore
-//!   not released before the job's processes are gone or its lease has expired.
-//! - Locks are taken in one order: the run's group, the job's group, a slot. Only a run in progress
-//!   or one of its called workflows (`lock.rs`) can hold one group while it waits for another. Only
-//!   a job's wait can therefore close a cycle, and each such wait is checked when it begins.
+//! - A job leaves its group only when its last lease on an agent ends. The resource that the group
+//!   protects is therefore not released before the job's processes are gone or its lease has
+//!   expired.
+//! - Resources are always acquired in the same order: the run's group, then the job's group, then a
+//!   slot on an agent. Only a run in progress or one of its called workflows (`lock.rs`) can hold
+//!   one group while it waits for another. A deadlock can therefore arise only when a job starts to
+//!   wait, and each such wait is checked for a cycle at that moment.
 //! - Joins and departures are processed one at a time at the end of a proposal (`settle`). One
-//!   departure can cause others, and a long chain of them must not become a deep recursion.
+//!   departure can cause further departures, and a long chain of departures must not become a deep
+//!   recursion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,14 +2,14 @@
 //!
 //! # Design
 //!
-//! - `apply` adds the `foreign/` prefix to the labels of an untrusted run's jobs. The planner does
-//!   not, so that no code path that adds a job can omit the prefix.
-//! - Agents choose their own labels, and an untrusted job may steal its agent's key. Registration
-//!   therefore allows only `foreign/` labels to an agent whose join token was for a pool named
-//!   `foreign` or `NAME-foreign`.
-//! - The planner decides whether a job keeps running after its run is cancelled. GitHub evaluates
-//!   the job's `if` at the time of the cancellation, but `apply` evaluates no expressions. The
-//!   result is the same, because no other input of the `if` changes in between.
+//! - The labels of an untrusted run's jobs get the prefix `foreign/`. The state machine (`apply`)
+//!   adds the prefix, rather than the planner, so that no code path that adds a job can omit it.
+//! - Agents choose their own labels, and an untrusted job may steal its agent's key. If an agent's
+//!   join token was for a pool named `foreign` or `NAME-foreign`, the agent can therefore register
+//!   only with `foreign/` labels.
+//! - The planner decides in advance whether a job keeps running after its run is cancelled. GitHub
+//!   evaluates the job's `if` at the time of the cancellation, but `apply` evaluates no
+//!   expressions. The result is the same, because no other input of the `if` changes in between.
 
 use std::sync::Arc;
 

@@ -1,15 +1,15 @@
 //! Feature levels, which let coordinators of two versions work together during an upgrade.
 //!
-//! The cluster's feature level is one that every coordinator supports. A new kind of proposal, or a
-//! change to the effect of an existing kind, applies only from the level that introduced it.
+//! Every coordinator in a cluster supports the cluster's feature level. A new kind of proposal, or
+//! a change to the effect of an existing kind, applies only from the level that introduced it.
 //!
 //! # Design
 //!
 //! - All changes between two releases share one level. The behavior of a released level never
 //!   changes. The seeded scenarios in `tests/fuzz.rs` check this.
 //! - Two versions can hash the same row differently, because the newer version may have added
-//!   fields. The hash chain is therefore not compared while any coordinator supports a higher level
-//!   than the cluster's.
+//!   fields. Coordinators normally compare a hash chain of the rows that they write, but they skip
+//!   the comparison while any coordinator supports a level above the cluster's level.
 //! - The chain restarts once no coordinator supports a higher level. That happens when the level is
 //!   raised, and when the last coordinator of a newer version is downgraded or removed.
 
@@ -60,7 +60,8 @@ pub(crate) const LEVEL_TWELFTH: u32 = 12;
 /// From here on the leader may take back that the windows of an environment are open.
 pub const LEVEL_THIRTEENTH: u32 = 13;
 
-/// From here on the sentences that rows store have their current wording: see `notes.rs`.
+/// From this level on, the messages that are stored in rows use their current wording. See
+/// `notes.rs`.
 pub(crate) const LEVEL_FOURTEENTH: u32 = 14;
 
 /// The newest level that this version knows. Replicas and coordinators are told it when they

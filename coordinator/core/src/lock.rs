@@ -1,26 +1,30 @@
 //! Locks: a concurrency group that all jobs of a called workflow hold together.
 //!
-//! The state has no concept of a called workflow. A lock is a placeholder job instead, so it uses
-//! the same queueing, cancellation and deadlock detection as any other job.
+//! The replicated state has no concept of a called workflow. A lock is a placeholder job instead,
+//! so it uses the same queueing, cancellation and deadlock detection as any other job.
 //!
 //! # Protocol
 //!
 //! 1. The planner creates the lock before the first job of the called workflow. The lock never
-//!    runs. Its key is the prefix of the keys of those jobs.
-//! 2. The lock waits for its group like any job. When its turn comes, it succeeds, which makes a
-//!    plan due. It remains the holder of the group.
-//! 3. The lock releases the group once none of its jobs is unfinished and no plan of the run is
-//!    due. No further job can be created at that point.
-//! 4. Cancelling the lock cancels its jobs and marks the lock as lost. A plan made without that
-//!    mark is rejected. The next plan starts only the jobs that may run after a cancellation. The
-//!    group is released when those have finished too.
+//!    runs. The keys of all jobs in the called workflow start with a prefix that is derived from
+//!    the lock's key (`NewJob::locks`).
+//! 2. The lock waits for its group like any job. When its turn comes, the lock succeeds, which
+//!    triggers the planning of the run's next jobs. The lock keeps holding the group after it has
+//!    succeeded.
+//! 3. The lock releases the group once all jobs of the called workflow have finished and the run is
+//!    not waiting for the planner. No further job can be created at that point.
+//! 4. Cancelling the lock cancels its jobs and marks the lock as lost. A plan that was computed
+//!    before the lock was marked is rejected. The next plan starts only the jobs that may run after
+//!    a cancellation. The group is released when those jobs have finished too.
 //! 5. The lock keeps the group while its jobs wait for approvals or timers, so that no other
-//!    deployment starts in the middle of this one. The exception is a rollback that waits for the
-//!    lock's group or its run's group: the rollback cancels such a lock.
+//!    deployment starts in the middle of this one. Rollbacks are the exception: a rollback cancels
+//!    such a lock if the rollback is waiting for the lock's group or for the group of the lock's
+//!    run.
 //!
-//! No proposal announces the end of a called workflow. Every proposal that writes the run derives
-//! it from the rows, so late or duplicate proposals from an old leader are harmless. A retry
-//! discards the run's locks, and plans again every job that is to run under one.
+//! No proposal announces the end of a called workflow. Instead, every proposal that changes the run
+//! checks the run's rows to see whether the called workflow has ended. Late or duplicate proposals
+//! from an old leader are therefore harmless. A retry discards the run's locks, and plans again
+//! every job that needs a lock to run.
 
 use std::sync::Arc;
 

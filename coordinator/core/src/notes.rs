@@ -1,9 +1,10 @@
-//! The sentences that `apply` writes into rows: why a job ended, why an event started no run.
+//! The sentences that the state machine (`apply`) stores in rows, such as why a job ended or why an
+//! event started no run.
 //!
-//! Rows are hashed into the chain that replicas compare, and a log is replayed by later releases.
-//! The wording of a stored sentence is therefore part of the state machine, and changes only with
-//! a feature level. Text that is computed for a reader and never stored, such as most rejections,
-//! does not belong here.
+//! Coordinators compare a hash chain of the rows that they write, and later releases replay the
+//! Raft log. The wording of a stored sentence is therefore part of the state machine, and changes
+//! only with a feature level. Text that is computed for a reader and never stored, such as most
+//! rejections, does not belong here.
 
 use std::fmt::Display;
 
@@ -25,7 +26,8 @@ impl State {
     }
 }
 
-/// Defines one method of [`Notes`] per sentence: its current wording, then that up to level 13.
+/// Defines one method of [`Notes`] per sentence. Each entry gives the current wording, followed by
+/// the wording that was used up to level 13.
 macro_rules! notes {
     ($($name:ident($($argument:ident),*) => $current:literal, was $before:literal;)*) => {
         impl Notes {$(
@@ -272,9 +274,10 @@ notes! {
 }
 
 impl Notes {
-    /// A rejection that becomes the outcome of a job.
+    /// The text to store when a rejection becomes the outcome of a job.
     ///
-    /// The name of the limit, and the text of [`Rejection::Refused`], are stored as they are.
+    /// The name of an exceeded limit and the text of [`Rejection::Refused`] are stored verbatim at
+    /// every feature level.
     pub(crate) fn rejection(self, rejection: &Rejection) -> String {
         match rejection {
             Rejection::Full { what, max } => self.limit_reached(what, max),

@@ -1,24 +1,25 @@
 //! Decides how many pods each pool should have and which pods to delete.
 //!
-//! Like placement, this policy runs outside `apply`. Its inputs are a snapshot of the state and a
-//! list of pods. The leader scales pools itself because HPA and KEDA delete arbitrary pods,
-//! including busy ones.
+//! Like job placement, this policy runs outside the state machine (`apply`). Its inputs are a
+//! snapshot of the state and a list of pods. The leader scales pools itself because HPA and KEDA
+//! delete arbitrary pods, including busy ones.
 //!
 //! # Protocol
 //!
-//! 1. An agent has the name of its pod, and a pod names its pool. Pools therefore need no rows or
-//!    proposals of their own. A new leader loses only the idle time of each pod.
+//! 1. An agent has the same name as its pod, and each pod records which pool it belongs to. Pools
+//!    therefore need no rows or proposals of their own. A change of leader loses only the record of
+//!    how long each pod has been idle.
 //! 2. Queued jobs are packed into the free capacity of agents, then into pods that are starting,
 //!    then into new pods (`demand`).
 //! 3. An agent is drained, without a deadline, before its pod is deleted. The drain is in the
 //!    state, so `apply` grants the agent no further leases under any leader.
-//! 4. The pod is deleted once its agent is drained and holds no lease. That condition stays true,
-//!    so an old leader or a late or duplicate API call cannot interrupt a job.
+//! 4. The pod is deleted once its agent is drained and holds no lease. A drained agent gets no new
+//!    lease, so an old leader or a late or duplicate API call cannot interrupt a job.
 //! 5. A pod without an agent is deleted if it has no node, or if it has had a node for minutes
 //!    without its agent registering.
 //! 6. A new template is tested with one pod beside the old pods, like a Deployment's `maxSurge`.
-//!    The pool never exceeds `max` for this: at most one old pod is deleted to make space. Once the
-//!    new pod works, old pods are replaced a quarter at a time.
+//!    The test never takes the pool above `max`: at most one old pod is deleted to make space. Once
+//!    the new pod works, old pods are replaced a quarter at a time.
 
 mod demand;
 

@@ -7,8 +7,8 @@
 //! # Design
 //!
 //! - The size of the jump grows with the age of the state, so a second cluster restored from the
-//!   same backup is ahead of the first. A count of restores would not work, because no place to
-//!   store the count survives a restore.
+//!   same backup gets higher identifiers than the first cluster. Basing the jump on a count of
+//!   restores would not work, because no place to store the count survives a restore.
 //! - A run that was in progress continues, but deploys nothing until it is retried
 //!   (`Run::doubted`). The old cluster may have finished that run and deployed newer ones.
 

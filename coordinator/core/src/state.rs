@@ -1,7 +1,8 @@
 //! The replicated state: its tables, `apply` and the hash chain.
 //!
-//! A rejected proposal changes no row, but it is still hashed into the chain. Coordinators must
-//! agree on which proposals they rejected as well as on the rows that they wrote.
+//! Coordinators compare the hash chain to detect that their states have diverged. A rejected
+//! proposal changes no row, but it is still hashed into the chain. Coordinators must agree on which
+//! proposals they rejected as well as on the rows that they wrote.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

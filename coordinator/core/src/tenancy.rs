@@ -1,11 +1,13 @@
 //! Row types for projects, and the project data that proposals carry.
 //!
-//! The name of a cache scope contains the run's trust level and a hash of its ref: `@7/own-HASH` or
-//! `@7/foreign-HASH`. `@7/REF` would be unsafe, because the submitter chooses the ref. A fork's
-//! branch `topic` must not reach the cache of the project's branch `topic`.
+//! A scope is the part of a project's cache that a run writes to. In the project with ID 7, trusted
+//! runs write to the scope `@7`. Any other run's scope is named after the run's trust level and a
+//! hash of its ref: `@7/own-HASH` for a regular run, or `@7/foreign-HASH` for an untrusted run. A
+//! name without the trust level, such as `@7/REF`, would be unsafe, because the submitter chooses
+//! the ref. A fork's branch `topic` must not reach the cache of the project's branch `topic`.
 //!
-//! Untrusted runs share a scope by pull request number, because many forks use the same branch
-//! names.
+//! Untrusted runs get one scope per pull request number rather than per branch, because many forks
+//! use the same branch names.
 
 use steading_model::codec::{record, variants};
 use steading_model::limits::QUEUED_JOBS_DEFAULT;

@@ -1,10 +1,13 @@
-//! Slot time used and available, by month, project and pool. These rows outlive their runs.
+//! Records used and available slot time by month, project and pool. A slot is an agent's capacity
+//! for one job. The usage rows remain after their runs are deleted.
 //!
 //! The state counts time and never money. Prices are part of each coordinator's configuration and
-//! can differ, but `apply` must give the same result everywhere. The leader therefore checks a
-//! project's monthly cap before it proposes a run (`coordinator/src/prices.rs`).
+//! can differ between coordinators, but the state machine (`apply`) must give the same result on
+//! every coordinator. The leader therefore checks a project's monthly cap before it proposes a run
+//! (`coordinator/src/prices.rs`).
 //!
-//! Idle time is the slot time of connected agents minus the slot time of attempts.
+//! Idle time is the slot time that connected agents provided minus the slot time that job attempts
+//! used.
 
 use std::collections::BTreeMap;
 

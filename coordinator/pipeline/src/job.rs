@@ -1,9 +1,10 @@
 //! The job specification, which the planner writes and an agent reads. The agent returns a result
 //! (see `result.rs`).
 //!
-//! Both are JSON documents in the CAS and not protobuf messages, because the planner and the agent
-//! share the Rust types. The coordinator passes a specification on without reading it, except in a
-//! run with secrets. There the specification determines which secrets the agent receives.
+//! The specification and the result are JSON documents in the content-addressable store (CAS) and
+//! not protobuf messages, because the planner and the agent share the Rust types. The coordinator
+//! normally passes a specification on without reading it. In a run with secrets, the coordinator
+//! reads the specification to determine which secrets the agent receives.
 //!
 //! The format is additive: a reader ignores unknown fields, and every field that a later version
 //! adds has a default.

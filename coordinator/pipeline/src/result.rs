@@ -25,7 +25,8 @@ pub struct JobResult {
     /// What `environment.url` came to, in a job that succeeded. It may be any text.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub environment_url: String,
-    /// What the user can do about a failure to set up the job. The outcome's message has no room for it.
+    /// Advice for the user on how to fix a failure to set up the job. The advice has its own field
+    /// because the outcome's message is limited in length.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }

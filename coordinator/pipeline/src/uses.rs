@@ -1,8 +1,8 @@
 //! The parser for a step's `uses:` value.
 //!
 //! A job specification stores `uses:` as text, and each reader parses an `ActionReference` from the
-//! text with this one parser. A specification is therefore the same for agents of different
-//! versions.
+//! text with this one parser. The stored specification therefore does not depend on the version of
+//! the agent that reads it.
 
 use std::collections::BTreeMap;
 use std::fmt;

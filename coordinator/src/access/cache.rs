@@ -1,37 +1,45 @@
-//! Maps the instance names of the cache services to blobs and scopes, and checks access to them.
+//! Maps the instance name in a cache request to blobs and action results, and checks the caller's
+//! access to them.
+//!
+//! Each project stores its blobs in a separate namespace, called a space. A project's action
+//! results are divided into scopes. Every run of the project reads the trusted scope. The table
+//! uses a project named `web` with ID 7.
 //!
 //! | Instance name | Blobs | Action results |
 //! | --- | --- | --- |
-//! | `web`, `@7` | The project's | The project's trusted scope |
-//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | The project's | That scope, or a tool's below it |
-//! | `@0` | Those from before the farm had projects | None that a run reads |
+//! | `web`, `@7` | The project's space | The project's trusted scope |
+//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | The project's space | `SCOPE`, or its `TOOL` part |
+//! | `@0` | Blobs stored before the farm had projects | No scope that a run reads |
 //! | Empty | See `unnamed` | See `unnamed` |
 //!
-//! Clients need the `read` permission to read, and `run` to upload blobs. An agent has access to
-//! what its leases require, under the instance names in its offers. Only the holder of the claim
-//! can write a result into a scope that runs read.
+//! Clients need the `read` permission to read, and `run` to upload blobs. An agent can access the
+//! data of the runs in which it holds a lease, using the instance names that came with its job
+//! offers. Before an agent executes a cached step, it takes a claim: the exclusive right to store
+//! that step's result. Only the agent that holds the claim can write a result into a scope that
+//! runs read.
 //!
 //! # Design
 //!
 //! - The cache services get a project's blob space only from this module. Projects share no space,
 //!   so a third-party action is fetched once for each project.
 //! - A regular run may claim a hermetic step in the trusted scope and write the result there. The
-//!   agent requests this. The coordinator checks the run at the time of the claim, and the action's
-//!   `isolation` and `network` properties when the result arrives.
-//! - The coordinator cannot verify the result itself, or that the step received no secret. It
-//!   trusts the agent, which is why untrusted jobs run on separate agents.
-//! - A project can turn this sharing off with `--own-results`. File modification times are in no
-//!   cache key, so a branch with different times can put a stale `make` output into a trusted
-//!   build.
-//! - A coordinator passes a read barrier before it accepts a result or denies access. It allows
-//!   blob reads from its local state, so a lagging coordinator honors a revoked permission until it
-//!   catches up.
-//! - A lease that has ended holds no claim and grants no access. Its agent cannot store the step's
-//!   result.
+//!   agent must request the trusted scope in its claim. The coordinator checks that the run is
+//!   eligible when the claim is made, and checks the action's `isolation` and `network` properties
+//!   when the result arrives.
+//! - The coordinator cannot verify that such a result is correct, or that the step received no
+//!   secret. It trusts the agent, which is why untrusted jobs run on separate agents.
+//! - With `--own-results apart`, a project can stop regular runs from writing to the trusted scope.
+//!   The option exists because cache keys do not include file modification times. A branch with
+//!   different times can therefore put a stale `make` output into a trusted build.
+//! - A coordinator catches up with the leader (a read barrier) before it accepts a result or denies
+//!   access. It allows blob reads based on its local state alone, so a lagging coordinator still
+//!   honors a revoked permission until it catches up.
+//! - When a lease ends, the agent loses the claims and the access that came with the lease. The
+//!   agent can then no longer store the step's result.
 //! - A compromised agent can reach the blobs of the projects in which it holds a lease. It can
-//!   write only to the scopes of those runs.
+//!   write only to the scopes of the runs in which it holds a lease.
 //! - Agents reuse an action result for at most ten seconds before they ask a coordinator again. A
-//!   quarantine therefore takes effect without being sent to any agent.
+//!   quarantine of cache entries therefore takes effect without any agent being notified.
 //! - A project from an older version may be named `@7`. Its runs use the `@0` space and make their
 //!   claims in the scope `@0`, so they cannot be mistaken for runs of project 7.
 

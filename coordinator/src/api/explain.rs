@@ -114,7 +114,7 @@ const TURN_MS_MAX: u64 = 60_000;
 
 const BUSY: &str = "all matching agents are busy with other runs";
 
-/// The fields `waiting` and `wait` of a queued job.
+/// The reason why a queued job waits, for the job's API fields `waiting` and `wait`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Waiting {
     sentence: String,

@@ -1,11 +1,12 @@
 //! Provisions one ephemeral runner for each job that waits at the forge.
 //!
-//! The number to provision is the forge's current count of waiting jobs minus the runners that have
-//! no job yet. The bridge uses this count for Forgejo too, instead of binding each runner to one
-//! job through Forgejo's job handles.
+//! The number to provision is the forge's current count of waiting jobs minus the number of runners
+//! that have no job yet. The bridge uses this count for Forgejo too, instead of binding each runner
+//! to one job through Forgejo's job handles.
 //!
-//! The proposal includes the total number of runs that the bridge has ever created. If two leaders
-//! provision for the same jobs, only one proposal is accepted.
+//! Each runner is a run on the farm. The proposal that provisions runners includes the total number
+//! of runs that the bridge has ever created. If two leaders provision runners for the same jobs,
+//! the second proposal has an outdated total and is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,16 +1,17 @@
 //! Runs Forgejo and Gitea jobs with the farm's own executor.
 //!
-//! The leader takes a task from the forge and admits it as a workflow with one job. Every attempt
-//! reports under the same runner registration, so the forge sees one job.
+//! The leader takes a task (the forge's term for a job) from the forge and admits the task as a
+//! workflow with one job. Every attempt reports under the same runner registration, so the forge
+//! sees one job.
 //!
 //! # Design
 //!
-//! - The leader takes the task, not an agent, so that the task is planned, assigned a trust level
-//!   and placed like any other run. An untrusted task never reaches a regular agent, and a task's
-//!   secrets are stored encrypted in the object store.
+//! - The leader, rather than an agent, takes the task, so that the task is planned, assigned a
+//!   trust level and placed like any other run. An untrusted task never reaches a regular agent,
+//!   and a task's secrets are stored encrypted in the object store.
 //! - Gitea never hands out a task twice. A task is lost if the leader crashes between Gitea's
-//!   response and the Raft commit. A leadership transfer or a clean shutdown waits until that
-//!   interval has passed (`Replica::keep_leading`).
+//!   response and the Raft commit. A leadership transfer or a clean shutdown waits until the task
+//!   is committed (`Replica::keep_leading`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

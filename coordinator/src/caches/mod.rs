@@ -1,22 +1,24 @@
-//! Entries that jobs save under their own keys for later jobs, as with `actions/cache`.
+//! Cache entries that jobs save for later jobs under keys that the workflow chooses, as with
+//! `actions/cache`.
 //!
 //! An entry is the object `caches/CLUSTER+PROJECT/BRANCH.VERSION/KEY.e`. The matching `.r` object
 //! records when the entry was last read. A job reads from its own branch, then from its pull
-//! request's base branch, then from the default branch. It writes only to its own branch (`scope`).
+//! request's base branch, then from the default branch. The job writes only to its own branch (see
+//! the `scope` module).
 //!
 //! # Design
 //!
-//! - Entries are objects and not rows of the replicated state. A build may save thousands of them,
-//!   and losing one costs only time.
-//! - The path of an entry reflects the prefix of its key, so a directory listing answers a lookup
-//!   by restore key (`place`).
+//! - Entries are stored as objects and not as rows of the replicated state. A build may save
+//!   thousands of them, and losing one costs only time.
+//! - Keys with a common prefix map to paths with a common prefix, so a directory listing can answer
+//!   a lookup by restore key (see the `place` module).
 //! - An entry is created only if it does not exist. The first writer wins, even against a
 //!   concurrent job or an old leader. The response to a later save reports that the key is taken,
 //!   and identifies the existing content.
 //! - The content is durable before its entry is created, so a power failure leaves no dangling
 //!   entry.
-//! - A lost attempt cannot save, because its lease is rejected. No entry refers to its partial
-//!   uploads.
+//! - A job attempt that the farm considers lost cannot save an entry, because its lease is no
+//!   longer valid. No entry refers to the attempt's partial uploads.
 //! - A key cannot escape its directory, and a pull request cannot change the entries that other
 //!   branches read.
 

@@ -123,9 +123,9 @@ impl Api {
         Ok(hooks)
     }
 
-    /// Deletes the webhooks for `url` and creates a new one. Updating would not work: Gitea accepts
-    /// a new secret but keeps the old one. In Gitea 1.25.5, a PATCH without `events` also resets
-    /// the webhook to pushes only.
+    /// Deletes the webhooks for `url` and creates a new one. Updating a webhook would not work:
+    /// Gitea accepts a new secret but keeps using the old secret. In Gitea 1.25.5, a PATCH without
+    /// `events` also resets the webhook to pushes only.
     pub(super) async fn set_hook(
         &self,
         found: &Found,

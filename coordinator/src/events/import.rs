@@ -1,17 +1,20 @@
 //! Fetches an event's commit with a source fetch job.
 //!
-//! The job is a run of its own, so it has the usual leases, logs and cancellation.
+//! The job is the only job of a separate run, so it has the usual leases, logs and cancellation.
 //!
 //! # Design
 //!
 //! - A failed fetch is retried only once the leader itself can reach the forge's Git server. Until
-//!   then the event waits without using up a try, as it does when the forge's API is down.
+//!   then the event waits without using up a fetch attempt, as the event also does when the forge's
+//!   API is down.
 //! - If GitHub has no merge commit for a pull request, the leader asks the API for the reason. That
 //!   request also makes GitHub start computing the merge.
-//! - The merge commit's first parent is checked only if the base branch has changed since the
-//!   commit was last tested. Otherwise the payload's `base.sha` is often older than the merge.
-//! - No row stores a pull request's base branch. The previous base is read from the payload of the
-//!   last event that started runs.
+//! - The job compares the merge commit's first parent with the pull request's base only if the pull
+//!   request was retargeted to another branch since its commit was last tested. For other pull
+//!   requests the comparison would be unreliable, because the payload's `base.sha` is often older
+//!   than the merge.
+//! - The replicated state does not store a pull request's base branch. The previous base is read
+//!   from the payload of the last event that started runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

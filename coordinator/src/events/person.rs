@@ -3,8 +3,9 @@
 //! Adding a repository starts no run, because the first poll only records the current refs.
 //!
 //! Adding the first repository also narrows the project's trusted refs to the default branch,
-//! unless a user has already changed them. A new project trusts both `main` and `master`, so anyone
-//! with push access could otherwise create the unused branch and get trusted runs.
+//! unless a user has already changed the trusted refs. A new project trusts both `main` and
+//! `master`, so anyone with push access could otherwise create whichever of the two branches the
+//! repository does not use, and get trusted runs.
 
 use std::collections::BTreeMap;
 

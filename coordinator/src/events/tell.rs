@@ -4,11 +4,13 @@
 //!
 //! - A forge keeps the status that arrived last and cannot tell which status is newer. The statuses
 //!   of a repository are therefore sent one at a time, and each is computed just before it is sent.
-//! - A request that got no response, or a request of the previous leader, may still arrive later.
-//!   The final status of that name is sent again once such a request can no longer arrive.
-//! - A merge queue requires the same status names as its pull requests, so its statuses are renamed
-//!   when they are sent. The state keeps the original names, because coordinators of two versions
-//!   must write the same rows.
+//! - A request that got no response, or that the previous leader sent, may still reach the forge
+//!   later and overwrite a newer status. The final status with the same name is therefore sent
+//!   again once such a request can no longer arrive.
+//! - A merge queue waits for the same status names that are required of pull requests. The suffix
+//!   `(merge_group)` in a status name is therefore replaced by `(pull_request)` when the status is
+//!   sent. The state keeps the original names, because coordinators of two versions must write the
+//!   same rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

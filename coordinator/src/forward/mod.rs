@@ -3,7 +3,8 @@
 //! A request is forwarded with its headers, body and trailers, plus two more headers:
 //!
 //! - `HOP` marks the request as forwarded. A follower that receives such a request answers with a
-//!   leader hint, so two coordinators with stale views cannot forward in a loop.
+//!   leader hint instead of forwarding the request again, so two coordinators with stale views
+//!   cannot forward in a loop.
 //! - `ON_BEHALF_OF` names the original caller. The leader trusts this header only from
 //!   coordinators, and the follower discards any value that the client sent.
 //!
@@ -12,13 +13,13 @@
 //!
 //! # Failures
 //!
-//! - If there is no leader, the request waits for one until a timeout.
+//! - If there is no leader, the request waits until a leader is elected or a timeout expires.
 //! - If the leader is unreachable, the request is retried as long as none of its body has been
 //!   read.
-//! - If the leader is lost later, the response ends with `UNAVAILABLE`. This includes a leader that
-//!   is still connected but is stopped or cut off from the other coordinators. As after a broken
-//!   connection, the client cannot know whether the request took effect. It retries with the same
-//!   request ID, watch token or log offset.
+//! - If the leader is lost after that point, the response ends with `UNAVAILABLE`. This includes a
+//!   leader that is still connected but is stopped or cut off from the other coordinators. As after
+//!   a broken connection, the client cannot know whether the request took effect. The client
+//!   retries with the same request ID, watch token or log offset.
 
 mod body;
 mod layer;

@@ -3,12 +3,13 @@
 //! # Design
 //!
 //! - The web UI calls the gRPC services on behalf of the signed-in user, over a channel that has
-//!   only the methods that the UI needs. It has no access rules of its own and shows no more than
-//!   the CLI would. Any coordinator can serve it.
-//! - Pages are rendered entirely on the server. One script fetches the page again and patches the
-//!   differences. Compared with a stream of updates, this leaves one rendering path and nothing to
-//!   resume when a different coordinator answers.
-//! - The templates escape all untrusted text. The only exceptions go through `markdown` or `ansi`.
+//!   only the methods that the UI needs. The UI has no access rules of its own and shows no more
+//!   than the CLI would. Any coordinator can serve the UI.
+//! - Pages are rendered entirely on the server. To update a page, a script in the browser fetches
+//!   the page again and applies the differences. Unlike a stream of updates, this design needs only
+//!   one rendering path, and has no stream to resume when a different coordinator answers.
+//! - The templates escape all untrusted text. The only exception is text that the `markdown` or
+//!   `ansi` module converts to HTML.
 
 mod ansi;
 mod hook;

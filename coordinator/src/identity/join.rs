@@ -2,14 +2,16 @@
 //!
 //! # Design
 //!
-//! - Join tokens created by a denied admin are rejected here. They are not revoked in `apply`, so
-//!   the check needs no feature level and `stead allow` makes them valid again.
-//! - A client that presents another system's OIDC token becomes a guest. Only its certificate
-//!   records this. A guest has no row, does not own its name and cannot renew its certificate.
+//! - If an admin is blocked with `stead deny`, this service rejects the join tokens that the admin
+//!   created. The state machine (`apply`) does not revoke the tokens, so the check needs no feature
+//!   level and `stead allow` makes the tokens valid again.
+//! - A client that presents another system's OIDC token gets a short-lived certificate that marks
+//!   the client as a guest. Only the certificate records that the client is a guest. A guest has no
+//!   row in the replicated state, does not own its name and cannot renew its certificate.
 //! - OIDC tokens have no replay protection, because GitLab gives a job one token for its whole
 //!   duration.
-//! - Coordinators never fetch an issuer's public keys. The CLI fetches them with `curl`, and they
-//!   are stored in the state.
+//! - Coordinators never fetch an issuer's public keys. The CLI fetches the keys with `curl`, and
+//!   the farm stores them in the replicated state.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! Every coordinator has its own CA (`ca/` in its data directory, mode 0700), which signs the
 //! coordinator's certificate (`identity/`). The first coordinator's CA is a root. A joining
-//! coordinator generates a CA key, and the coordinator that handles the request certifies it.
-//! Private keys never leave their machine.
+//! coordinator generates a CA key, and the coordinator that handles the join request issues a CA
+//! certificate for that key. Private keys never leave their machine.
 //!
 //! The CA certificates are rows of the replicated state, and each is a trust anchor for the whole
 //! farm. Losing a coordinator therefore invalidates no certificate. With a single anchor, the

@@ -7,8 +7,9 @@
 //!
 //! - Admins do not have `vouch` implicitly. An admin's experiment from a laptop must not count as a
 //!   run of the default branch.
-//! - A run with uncommitted changes is never verified, because its source differs from its commit.
-//! - A partial run is never verified, because the jobs that it omits may be the ones that fail.
+//! - A run is verified if the farm trusts its ref and commit. A run with uncommitted changes is
+//!   never verified, because its source differs from its commit.
+//! - A partial run is never verified, because the jobs that it omits might have failed.
 
 use serde_json::Value;
 use steading_core::{Project, Repository, State, Tenancy, matches};

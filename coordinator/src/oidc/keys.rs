@@ -1,8 +1,8 @@
 //! Creates, uses and publishes the keys that sign the farm's OIDC tokens.
 //!
-//! The keys are rows of the replicated state, encrypted with `seal.key`. A separate key file would
-//! need its own code for joining, backups, restores and rotation. The first key is created on first
-//! use.
+//! The keys are rows of the replicated state, encrypted with the key that also protects the farm's
+//! secrets (`seal.key`). A separate key file would need its own code for joining, backups, restores
+//! and rotation. The first key is created on first use.
 
 use anyhow::{Context as _, bail};
 use aws_lc_rs::encoding::AsDer as _;

@@ -1,9 +1,9 @@
 //! `stead promote` and `stead rollback`, which run the environment's workflow on the source that
 //! the release was built from.
 //!
-//! The workflow comes from that source too, and not from the default branch, because that version
-//! was tested and approved. Neither command needs the forge, and a rollback runs no script that is
-//! newer than the release that it restores.
+//! The workflow comes from that source too, and not from the default branch, because the workflow
+//! in the release's source is the version that was tested and approved. Neither command needs the
+//! forge, and a rollback runs no script that is newer than the release that it restores.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //!
 //! - Signatures are DER-encoded, and `keyid` is the SHA-256 of the public key. securesystemslib
 //!   1.6.0 accepts no other encoding, and skips a signature whose `keyid` differs from the ID of
-//!   its key.
+//!   the verification key.
 //! - Signing keys are encrypted rows of the replicated state. A separate key file would need its
 //!   own code for joining, backups and rotation.
 

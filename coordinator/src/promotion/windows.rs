@@ -2,12 +2,15 @@
 //!
 //! # Design
 //!
-//! - Each minute is judged by the local time in the freeze's time zone. When daylight saving time
-//!   changes, a repeated hour is frozen both times and a skipped hour needs no special rule.
-//! - `apply` does not evaluate freezes, because coordinators may have different time zone data. The
-//!   leader evaluates them and proposes the time until which an environment is open.
-//! - The Raft log's time stands still while it is ahead of the leader's clock. Meanwhile, an
-//!   environment is frozen if either the log's time or the leader's clock falls in a freeze.
+//! - Whether a given minute is frozen depends on the local time in the freeze's time zone. When
+//!   daylight saving time changes, a repeated hour is frozen both times and a skipped hour needs no
+//!   special rule.
+//! - The state machine (`apply`) does not evaluate freezes, because coordinators may have different
+//!   time zone data. The leader evaluates the freezes and proposes the time until which an
+//!   environment accepts deployments.
+//! - The timestamps in the Raft log never go backward, so the log's time stops advancing while it
+//!   is ahead of the leader's clock. During that period, an environment is frozen if either the
+//!   log's time or the leader's clock falls in a freeze.
 
 use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
 use jiff::tz::TimeZone;

@@ -1,18 +1,18 @@
 //! The data that a coordinator stores beside its Raft log to detect disks that reverted to an
 //! earlier state:
 //!
-//! - The last term and committed entry that each other coordinator is known to have had. With
-//!   these, it can tell that coordinator if its disk has lost data.
-//! - Whether its own data directory is a copy.
-//! - The verdict, if this coordinator must never run again.
+//! - The last term and committed entry that each other coordinator is known to have had. With these
+//!   values, this coordinator can notify any coordinator whose disk has lost data.
+//! - Whether this coordinator's own data directory was restored from a copy.
+//! - If this coordinator must never run again, the reason why (`verdict.txt`).
 //!
 //! A coordinator whose disk lost acknowledged data never continues under its ID. Neither does a
 //! coordinator whose directory is a copy that is behind the cluster. The two cases cannot be
 //! distinguished, and joining as a new coordinator is quick.
 //!
-//! A file that was restored from a copy is detected because it was created later than its contents
-//! say. A disk that reverts as a whole, as with a machine snapshot, is not detected this way. See
-//! `node/returning.rs`.
+//! `recall.json` records its own creation time. If the file was restored from a copy, the file
+//! system reports a later creation time, which reveals the copy. A disk that reverts as a whole, as
+//! with a machine snapshot, is not detected this way. See `node/returning.rs`.
 
 use std::collections::BTreeMap;
 use std::io;

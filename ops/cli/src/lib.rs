@@ -105,9 +105,9 @@ const RUNTIME_THREADS: usize = 2;
 
 /// The properties of a binary that is built from this library. Releases use `CURRENT`.
 ///
-/// The feature level is a parameter and not a constant that coordinators look up. Upgrade tests run
-/// a second binary with the next level (`stead-next-under-test`), and Cargo cannot compile one
-/// crate twice for one test.
+/// Upgrade tests run a second binary (`stead-next-under-test`) that supports the next feature
+/// level. Cargo cannot compile one crate twice for one test, so the feature level is passed to
+/// coordinators as a parameter instead of being a constant.
 #[derive(Clone, Copy, Debug)]
 pub struct Edition {
     /// The newest feature level that its coordinators know.

@@ -3,12 +3,13 @@
 //!
 //! # Design
 //!
-//! A synthetic pull request has the number 0 in its ref and no number in its payload. With the ref
-//! of the branch, it would run jobs that deploy. With any other number, an action that has a token
-//! could write to a real pull request.
+//! A synthetic pull request has the number 0 in its ref and no number in its payload. If it used
+//! the branch's ref instead, the run would include jobs that deploy. If it used any other number,
+//! an action that has a token could write to a real pull request.
 //!
-//! If a workflow does not run on `push`, `stead run` simulates another event from `on:`. `stead
-//! submit` does not, because the event affects the run's trust level.
+//! If a workflow does not run on `push`, `stead run` simulates another event from `on:`.
+//! `stead submit` does not choose another event in this way, because the event affects the run's
+//! trust level.
 
 pub mod partial;
 

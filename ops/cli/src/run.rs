@@ -185,9 +185,9 @@ fn agent(
         false => RunAs::SelfInNewHome { sudo: host.sudo },
     };
     let (labels, images) = (labels(&host.labels), images(&host.labels)?);
-    // One slot more than there are cores, as in Ninja on small machines, so that no core is idle
-    // while a job waits for I/O or its next step. The extra slot takes no memory from other jobs,
-    // because these slots have no memory share, unlike the slots of a farm's agent.
+    // Use one more slot than there are cores, as Ninja does on small machines, so that no core is
+    // idle while a job waits for I/O or its next step. The extra slot takes no memory from other
+    // jobs, because `stead run` does not divide memory among its slots as a farm's agent does.
     let slots = host.slots.unwrap_or_else(|| cores().saturating_add(1));
     let keeps_failed = host.keep;
     Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })

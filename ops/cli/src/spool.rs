@@ -1,10 +1,11 @@
 //! Buffers a command's output ahead of a slow reader, such as a pager.
 //!
-//! A pager stays open for as long as the user reads. Without the buffer, the state of `stead run`
-//! would stay locked for that time, or the run that serves the output could exit.
+//! A pager stays open for as long as the user reads. Without the buffer, the command would keep the
+//! state directory of `stead run` locked for that time. If a `stead run` process is serving the
+//! output instead, that process could exit before the output is read.
 //!
-//! The buffer replaces the file descriptors, so that stderr keeps its order relative to stdout if
-//! both go to the same pipe.
+//! The buffer works by redirecting the file descriptors, so that stderr keeps its order relative to
+//! stdout if both go to the same pipe.
 
 use std::collections::VecDeque;
 use std::fs::File;

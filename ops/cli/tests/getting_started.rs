@@ -17,7 +17,8 @@ use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
 use crate::support::{Place, kept_port};
 
-/// The second page continues in the repository that the first one creates.
+/// The pages to test, in order. The second page continues in the repository that the first page
+/// creates.
 const PAGES: [&str; 2] = [
     include_str!("../../docs/getting-started.md"),
     include_str!("../../docs/getting-started-farm.md"),
@@ -29,7 +30,7 @@ const PORTS: [&str; 2] = [":8080", ":7000"];
 /// How long one block may take. The first cached step hashes the machine's tools.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What the shell prints after each block, followed by the block's exit code.
+/// The marker that the shell prints after each block, followed by the block's exit code.
 const END_OF_BLOCK: &str = "end of block, exit code";
 
 #[test]
@@ -40,7 +41,7 @@ fn the_getting_started_pages_work_as_written() {
         assert!(!required.split(',').any(|it| it == "namespaces"), "there is no sandbox");
         return println!("skipped: the pages cache a step, which needs user namespaces");
     }
-    // An agent that runs as root gives its jobs other users, who must reach its directory.
+    // An agent that runs as root runs its jobs as other users, who need access to its directory.
     fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();
     let text = PORTS
         .iter()
@@ -140,10 +141,11 @@ fn blocks(markdown: &str) -> Vec<Block> {
     blocks
 }
 
-/// A shell with `stead` on its `PATH`. Dropping it stops the shell and all that it started.
+/// A shell with `stead` on its `PATH`. Dropping it stops the shell and every process that it
+/// started.
 struct Terminal {
     shell: Child,
-    /// The file that receives its output, and how many bytes of that belong to earlier blocks.
+    /// The file that receives the shell's output. Its first `seen` bytes belong to earlier blocks.
     log: PathBuf,
     seen: usize,
 }
@@ -170,7 +172,8 @@ impl Terminal {
         fs::read_link(format!("/proc/{}/cwd", self.shell.id())).unwrap()
     }
 
-    /// Starts `commands`. Their exit code is that of the last one that fails, or 0.
+    /// Starts `commands`. The exit code comes from the last command that fails, or is 0 if none
+    /// fails.
     fn send(&mut self, commands: &str) {
         // The trap on TERM makes the shell outlive its command, so that `drop` can wait for both.
         let script = format!(

@@ -181,7 +181,7 @@ impl<'e> Farm<'e> {
         let lists: [&[&str]; 3] =
             [&["ps", "-aq"], &["network", "ls", "-q"], &["volume", "ls", "-q"]];
         let all = self.agents.iter().flat_map(|(name, _)| lists.map(|list| self.of(name, list)));
-        // After it is killed, Docker 20.10 keeps listing a few containers that it has removed.
+        // After its daemon is killed, Docker 20.10 keeps listing a few removed containers.
         let is_unknown = |id: &str| {
             let said = self.engine.command(&["inspect", id]).output().unwrap().stderr;
             String::from_utf8_lossy(&said).to_lowercase().contains("no such object")

@@ -1,5 +1,6 @@
-//! The page in a real browser. `STEADING_WRITE=1` writes its pictures into `ops/docs/images`.
-//! `STEADING_LOG_MB=100` makes the log so long, and holds the click to its 200 ms: for an idle machine.
+//! Tests the web UI in a real browser. `STEADING_WRITE=1` writes screenshots to `ops/docs/images`.
+//! `STEADING_LOG_MB=100` makes the test log 100 MB long, and requires the failing line to appear
+//! within 200 ms of the click. Use that setting only on an idle machine.
 
 use std::path::Path;
 
@@ -288,7 +289,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
         .lock()
         .extend(all.into_iter().map(|(number, url)| ((number + 3 - leader) % 3, url)));
     sign_in(&site, &mut browser);
-    // Only the Agents page names the leader, so it stays open in a second browser.
+    // Only the Agents page names the leader, so that page stays open in a second browser.
     sign_in(&site, &mut agents);
     agents.follow("Agents");
     hub.push("main", "Add a discount code", &[]);
@@ -306,7 +307,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     );
     let names_a_leader = r"/^Leader: coordinator \d+$/.test(leader.innerText)";
     agents.wait_until(names_a_leader);
-    // A reload would lose `window.first`.
+    // A reload would clear `window.first`, so the check below also detects a reload.
     let name = agents.value("window.first = leader.innerText");
     site.farm.kill_9(site.farm.leader());
     agents.wait_until(&format!("{names_a_leader} && window.first && leader.innerText != first"));

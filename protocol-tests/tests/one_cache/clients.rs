@@ -1,8 +1,9 @@
 //! Real build tools, told nothing but the lines that `stead door` prints. `../../clients/NAME.sh` builds three things with
 //! one, and says how many of them the tool itself counts as hits.
 //!
-//! They are looked for in the folders of `STEADING_CLIENTS`, as in PATH. `--nocapture` prints a row of the table in
-//! `ops/docs/build-tools.md` for each.
+//! The tests look for the build tools in the directories that `STEADING_CLIENTS` lists, in the same
+//! format as `PATH`. With `--nocapture`, each test prints its tool's row for the table in
+//! `ops/docs/build-tools.md`.
 
 use std::convert::Infallible;
 use std::path::PathBuf;

@@ -10,8 +10,8 @@ use crate::rows::Member;
 /// Most labels that a sentence names. Rows have it.
 const LABELS_TOLD_MAX: usize = 10;
 
-/// What a job waits for. `Display` is the sentence that a person reads. The alternate form (`{:#}`)
-/// leaves out trailing details: the position in a queue and the list of known labels.
+/// The reason why a job waits. `Display` formats the reason as a sentence for users. The alternate
+/// form (`{:#}`) leaves out trailing details: the position in a queue and the list of known labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// The farm was restored, and nobody has resumed it.

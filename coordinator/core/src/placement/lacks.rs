@@ -3,9 +3,9 @@
 //! Workflows never ask for these two programs, because every GitHub-hosted runner has them. An
 //! agent announces a missing program with a label.
 //!
-//! Excluding such agents entirely would block jobs that need neither program. Retrying a failed job
-//! on another agent would repeat its earlier steps on every attempt, to no avail if no agent has
-//! the program.
+//! Excluding agents that are missing a program from all placement would block jobs that need
+//! neither program. Retrying a failed job on another agent would repeat the job's earlier steps on
+//! every attempt, and the job would still fail if no agent has the program.
 
 use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
 use steading_model::plain_label;

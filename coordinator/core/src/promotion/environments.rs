@@ -213,7 +213,7 @@ impl Environment {
 }
 
 impl Policy {
-    /// The rules as sentences for people, separated by `; `.
+    /// Describes the rules in human-readable sentences, separated by `; `.
     pub fn describe(&self) -> String {
         let mut rules = Vec::new();
         if !self.refs.is_empty() {
@@ -243,7 +243,7 @@ impl Policy {
     }
 }
 
-/// The form that audit records store. Its wording changes only with a feature level.
+/// Formats the rules as audit records store them. The wording changes only with a feature level.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let after = Vec::from_iter(self.after.iter().map(|(name, ms)| match ms {

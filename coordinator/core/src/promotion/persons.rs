@@ -1,8 +1,9 @@
-//! Persons, who are the unit in which approvals are counted.
+//! Persons. A person is a record that links one human's certificates, forge logins and email
+//! addresses. Approvals are counted per person.
 //!
-//! A person can have several aliases, and counts once under all of them. A new key for an existing
-//! name is treated as a new alias. Otherwise an admin could impersonate any approver by creating
-//! one join token.
+//! Each linked identity is called an alias. A person counts once, however many aliases they use. A
+//! certificate with a new key is a different alias, even if it has an existing name. Otherwise an
+//! admin could impersonate any approver by creating one join token.
 
 use std::collections::BTreeSet;
 

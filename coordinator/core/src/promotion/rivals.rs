@@ -1,18 +1,20 @@
-//! Orders deployment requests that compete for the same target or concurrency group.
+//! Orders deployment requests that compete for the same concurrency group or the same target (an
+//! environment together with a release name).
 //!
 //! An older release never goes live after a newer one unless a user explicitly asks for it.
 //!
 //! # Design
 //!
-//! - A job that waits for approval holds no concurrency group. The rules in this module restore the
-//!   order that GitHub gets from its groups: a request that a newer one has overtaken is cancelled.
-//!   `ops/docs/environments.md` lists the exceptions.
-//! - With `queue: max`, a request waits for earlier runs instead, even if they are waiting at a
-//!   gate that its own run does not have. A request never waits for a later run, so waits cannot
-//!   form a cycle.
-//! - These rules cancel single jobs of a run that continues, which GitHub rarely does. The planner
-//!   runs the dependents of such a job only if they would also run in a cancelled run
-//!   (`coordinator/pipeline/src/plan/refusal.rs`).
+//! - A job that waits for approval holds no concurrency group. On GitHub, concurrency groups keep
+//!   deployments in order. This module restores that order by cancelling a request once a newer
+//!   request has overtaken it. `ops/docs/environments.md` lists the exceptions.
+//! - With `queue: max`, a request waits for earlier runs instead of overtaking them. It waits even
+//!   if an earlier run is held at a gate, such as another environment's approval, that the
+//!   request's own run does not have. A request never waits for a later run, so waits cannot form a
+//!   cycle.
+//! - These rules can cancel a single job while the rest of its run continues, which GitHub rarely
+//!   does. The planner runs the dependents of such a job only if they would also run in a cancelled
+//!   run (`coordinator/pipeline/src/plan/refusal.rs`).
 //! - Making `cancelled()` true for those dependents would not work, because the older run's undo
 //!   job would then run after the newer run's deployment.
 //! - A promotion that is requested after a rollback does not overtake that rollback. Any push can

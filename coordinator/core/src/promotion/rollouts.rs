@@ -4,14 +4,15 @@
 //!
 //! # Design
 //!
-//! - The lock and the history belong to a target: an environment together with a release name. Many
-//!   services can share one `production` environment without blocking each other. A job without a
-//!   release takes no lock, as on GitHub.
+//! - The deployment lock and the deployment history are kept per target. A target is an environment
+//!   together with a release name. Many services can share one `production` environment without
+//!   blocking each other. A job without a release takes no lock, as on GitHub.
 //! - A job that precedes a rollout, such as a migration, should set `deployment: false`. Otherwise
-//!   its success marks the release as live, and that mark is removed when the rollout is requested.
-//! - The planner cannot set `deployment: false` automatically. The environment of a job that is not
-//!   planned yet is unknown, and a rollout in another environment may be waiting for the release to
-//!   be live in this one.
+//!   the job's success marks the release as live too early, and the mark is removed again when the
+//!   rollout is requested.
+//! - The planner cannot set `deployment: false` automatically. A later rollout's environment is
+//!   unknown until that job is planned. The rollout may be for another environment, and may be
+//!   waiting for the release to go live in the earlier job's environment.
 
 use std::sync::Arc;
 

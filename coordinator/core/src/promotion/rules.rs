@@ -1,14 +1,14 @@
-//! Computes which of its environment's rules a deployment request does not meet yet.
+//! Computes which rules of an environment a deployment request does not meet yet.
 //!
 //! This module only reads the state.
 //!
 //! # Design
 //!
-//! - An environment whose rules depend on the commit accepts only verified runs. Otherwise the
-//!   submitter could choose the commit's author, and with it the person who is barred from
-//!   approving.
-//! - Project managers may roll back without being approvers, because they can already declare an
-//!   emergency.
+//! - An environment whose rules depend on the commit accepts only verified runs, whose ref and
+//!   commit come from a forge or from a client with the `vouch` permission. Otherwise the submitter
+//!   could name anyone as the commit's author, and so choose who is barred from approving.
+//! - Project managers may roll back without being approvers, because they can already bypass
+//!   approvals with an emergency deployment.
 
 use std::collections::BTreeSet;
 

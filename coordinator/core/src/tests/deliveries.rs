@@ -1,7 +1,8 @@
 //! Property tests of the order of deployments.
 //!
 //! The tests generate random workflows, with approvals, failures, cancellations and retries in any
-//! order. They are here and not in the simulator because `apply` alone decides that order.
+//! order. The tests are here and not in the simulator because `apply` alone decides the order of
+//! deployments.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

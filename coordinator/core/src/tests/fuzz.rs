@@ -67,7 +67,8 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                 if let Proposal::AdmitReplica { level: known, .. }
                 | Proposal::UpdateReplica { level: known, .. } = &mut proposal
                 {
-                    // Keeps the stories of released levels the same when a level is added.
+                    // Keeps the seeded scenarios of released levels unchanged when a level is
+                    // added.
                     *known = level.max(13);
                 }
                 let answer = state.apply(now, proposal).ok();

@@ -1,9 +1,9 @@
 //! The parser for `fromJSON`, which accepts JSON and the extensions that GitHub's runner 2.324.0
 //! accepts.
 //!
-//! No library reads the runner's dialect, so this module rewrites such text into strict JSON. A
-//! JSON5 parser would not work. In the runner's dialect, a string may contain a line break, `010`
-//! is 8, and anything after the first value is ignored.
+//! No library reads the runner's dialect, so this module rewrites the dialect into strict JSON. A
+//! JSON5 parser would not work, because the runner's dialect differs from JSON5: a string may
+//! contain a line break, `010` is 8, and anything after the first value is ignored.
 
 use std::fmt::Write as _;
 

@@ -397,7 +397,7 @@ impl<'a> Reader<'a> {
             Ok(Some(tree)) => {
                 tell_references(&tree, &mut |path, position, is_shown| {
                     let place = self.place_within(node, value, start + position);
-                    // Where nobody can tell which secret an expression reads, its job is given all.
+                    // If an expression does not name the secret it reads, the job gets all secrets.
                     if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
                         let hint = "reference each secret by name, as in `secrets.NAME`";
                         self.warning(

@@ -1,15 +1,17 @@
-//! Checks that a run that excludes jobs has still run what the user requested. The run's last plan
-//! does this once, using the reasons of the skipped jobs.
+//! Checks that the jobs that the user requested have run, even though the run excludes some jobs.
+//! The check happens once, when the run's last jobs are planned. It uses the reason that is
+//! recorded for each skipped job.
 //!
-//! The request covers the jobs named by `--job` and one job for each `--matrix` value. Without
-//! those options, any one job is enough. A job counts as missed only if it was excluded, which
-//! `refusal.rs` distinguishes from being skipped by its `if`. A job downstream of a failure does
-//! not count, because the check runs again when the failure is retried.
+//! Every job named by `--job` must run, and so must at least one job for each `--matrix` value.
+//! Without those options, it is enough that any job runs. A requested job counts as missed only if
+//! it was excluded from the run, and not if its `if` skipped it. `refusal.rs` distinguishes the two
+//! cases. A job downstream of a failed job does not count as missed, because the check runs again
+//! when the failed job is retried.
 //!
-//! A miss is reported by one additional job that fails. Failing the excluded job instead would
-//! start jobs with `if: failure()`, and would blame the excluded job for a dependent that would not
-//! have run anyway. A check in the CLI would not work either, because its verdict would not be part
-//! of the run.
+//! To report a missed job, the planner adds one extra job that fails. Failing the excluded job
+//! instead would start jobs with `if: failure()`, and would blame the excluded job for a dependent
+//! that would not have run anyway. A check in the CLI would not work either, because its verdict
+//! would not be part of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
@@ -24,10 +26,11 @@ use super::results::Results;
 use super::{PlannedJob, SoFar, Verdict, plan_pipeline};
 use crate::pipeline::{Job, Pipeline};
 
-/// Key of the job that fails in place of what is missed. No job of a pipeline has such a key.
+/// Key of the extra job that fails when a requested job was excluded. No job in a workflow can have
+/// this key.
 const MISSED: &str = "what was asked for";
 
-/// Display name of that job.
+/// Display name of the job with the key [`MISSED`].
 const MISSED_NAME: &str = "Check requested jobs";
 
 /// Through how many jobs the one is looked for that keeps another from running.

@@ -2,14 +2,16 @@
 //!
 //! # Design
 //!
-//! - The calling job is not a job in the replicated state. The planner plans the called workflow
-//!   inside the caller, and derives the calling job's result again in every plan.
+//! - The calling job is not a job in the replicated state. The planner plans the called workflow's
+//!   jobs as part of the caller's run, and recomputes the calling job's result each time it plans
+//!   more jobs.
 //! - The keys of called jobs start with the key of the calling job: `deploy/build`, or
 //!   `deploy:2/build` for the third combination of the calling job's matrix.
 //! - A submission includes all workflow files of the run, so a plan needs only the submission and
 //!   the results so far.
-//! - A called job that `fail-fast` holds back is created as cancelled. Omitting the job would not
-//!   work, because a retry would then run its dependents first.
+//! - If `fail-fast` prevents a called job from starting, the job is still created, in the cancelled
+//!   state. Omitting the job would not work, because a retry would then run the job's dependents
+//!   before the job itself.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@ use super::{PlannedJob, Verdict};
 
 /// Of one of which no leg is wanted.
 pub(super) const NO_LEG: &str = "no matrix combination has the values given with `--matrix`";
-/// [`NO_LEG`] as release 0.2.0 stored it.
+/// The wording of [`NO_LEG`] that release 0.2.0 stored.
 const NO_LEG_STORED: &str = "no leg of its matrix has the values that were asked for";
 /// Of those that a person's machine leaves out.
 pub(super) const DEPLOYS_TO: &str = "it deploys to";

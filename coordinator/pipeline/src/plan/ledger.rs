@@ -1,9 +1,9 @@
-//! Tracks a plan's job count and size against their limits, and the values that its job
-//! specifications share.
+//! Checks a plan's job count and size against their limits. Also tracks the values that the plan's
+//! job specifications share.
 //!
-//! A plan with too many jobs or bytes is rejected as a whole, before the excess is built. If the
-//! state machine rejects a plan later, the coordinator ends the run with a job that gives the
-//! reason.
+//! A plan with too many jobs or bytes is rejected as a whole, before the jobs beyond the limit are
+//! built. If the state machine rejects a plan later, the coordinator ends the run by adding a job
+//! that reports the reason for the rejection.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

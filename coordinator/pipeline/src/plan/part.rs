@@ -5,18 +5,21 @@
 //!
 //! A typo in the selection must not produce a successful run:
 //!
-//! - A key or value that no matrix can have is rejected.
+//! - A `--matrix` key or value that no matrix can have is rejected.
 //! - A value that only an expression could produce is checked when that matrix is evaluated. If the
-//!   matrix does not have the value, its job fails instead of being excluded.
-//! - The last plan checks that the selected jobs have run (see `asked.rs`).
+//!   matrix does not have the value, the job that defines the matrix fails instead of being
+//!   excluded.
+//! - When it plans the run's last jobs, the planner checks that the selected jobs have run (see
+//!   `asked.rs`).
 //!
 //! The selection is a field of the submission, both locally and on a farm. A coordinator that does
 //! not know the field would run the whole workflow, including its deployments. The CLI therefore
 //! checks the feature level before it submits a partial run. A farm admits partial runs only from
-//! level 10, at which no such coordinator can become the leader.
+//! level 10, because from that level on, every coordinator that can become the leader knows the
+//! field.
 //!
-//! A partial run is trusted only as far as a run with uncommitted changes, because the excluded
-//! jobs may be the ones that fail.
+//! A partial run gets no more trust than a run with uncommitted changes, because the excluded jobs
+//! might have failed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

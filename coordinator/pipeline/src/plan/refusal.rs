@@ -2,19 +2,21 @@
 //!
 //! # Design
 //!
-//! Downstream of an excluded job, the planner evaluates the `if` a second time, as if the excluded
-//! job had succeeded. If the condition then holds, this job counts as excluded too, and not as
-//! skipped. Guessing this afterward from the text of the condition would be wrong in both
-//! directions.
+//! A run can exclude jobs, for example with `--matrix`. For a job downstream of an excluded job,
+//! the planner evaluates the `if` a second time, as if the excluded job had succeeded. If the
+//! condition then holds, the downstream job counts as excluded too, and not as skipped. Guessing
+//! afterward from the text of the condition would mistake some skipped jobs for excluded jobs, and
+//! some excluded jobs for skipped jobs.
 //!
 //! Whether a job survives the cancellation of its run is decided when the job is planned, and not
-//! at the cancellation as on GitHub. The state machine evaluates no expressions, and nothing that
-//! an `if` can read changes in between.
+//! at the cancellation as on GitHub. The decision is made early because the state machine evaluates
+//! no expressions. The result is the same, because nothing else that an `if` can read changes
+//! between planning and cancellation.
 //!
 //! To keep deployments in order, the farm may cancel a job with an environment while its run
 //! continues. A job downstream of that job runs only if its `if` would also hold in a cancelled
-//! run. Making `cancelled()` true there would not work, because the older run's undo job could then
-//! run after the newer run's deployment.
+//! run. Making `cancelled()` true for the downstream job would not work, because the older run's
+//! undo job could then run after the newer run's deployment.
 
 use steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX;
 

@@ -112,7 +112,7 @@ impl Visitor<'_> {
         })
     }
 
-    /// `GitHub`, `Gitea` or `Forgejo`.
+    /// The name of the forge that hosts `repository`: `GitHub`, `Gitea` or `Forgejo`.
     fn forge_name(&self, repository: &str) -> String {
         let state = self.door.events.replica.view();
         let account =

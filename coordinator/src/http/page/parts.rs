@@ -136,8 +136,8 @@ pub(super) fn either<'a>(one: &'a str, other: &'a str) -> &'a str {
     if one.trim().is_empty() { other } else { one }
 }
 
-/// Renders one of Steading's own messages, with text between backticks as `<code>`. All of it is
-/// escaped, and an unpaired backtick is shown as is.
+/// Renders one of Steading's own messages, with text between backticks as `<code>`. The whole
+/// message is escaped, and an unpaired backtick is shown as is.
 pub(super) fn message(text: &str) -> Html {
     let parts = Vec::from_iter(text.split('`'));
     html! {

@@ -7,10 +7,10 @@
 //!
 //! - Logs are written once, searched rarely and deleted by run, so they need no inverted index. A
 //!   search engine would be the largest dependency and a second store to keep consistent.
-//! - The index only saves reading. If the file is missing or belongs to an older version of the
-//!   run, the logs are scanned in full. A new leader returns the same results, more slowly, until
-//!   it has built its own files.
-//! - A power failure leaves either the old file or the new one.
+//! - The index only reduces how much of the logs a search must read. If the file is missing or
+//!   belongs to an older version of the run, the logs are scanned in full. A new leader returns the
+//!   same results, more slowly, until it has built its own index files.
+//! - A power failure during an update leaves either the old index file or the new one.
 //! - The filters of one run are limited to 64 MiB and all files together to 8 GiB, so one job
 //!   cannot fill the disk.
 

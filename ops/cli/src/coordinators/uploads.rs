@@ -1,7 +1,8 @@
 //! A separate connection for blob uploads and artifact downloads.
 //!
-//! On a slow link, everything on a connection waits for seconds behind a transfer. That would delay
-//! the lookups of a cache proxy, and the keepalive pings, without which the connection is dropped.
+//! On a slow link, everything on a connection waits for seconds behind a transfer. On a shared
+//! connection, transfers would delay a cache proxy's lookups. They would also delay the keepalive
+//! pings, and a connection is dropped if its pings go unanswered.
 //!
 //! Pings on the separate connection have a longer timeout (`ANSWER_MAX`), because they wait behind
 //! the data. A coordinator that hangs therefore stalls a transfer for that long.

@@ -182,7 +182,7 @@ fn state(event: &v1::Event) -> &'static str {
     }
 }
 
-/// The state as the table shows it; [`state`] is the JSON value.
+/// The event's state as shown in the table. [`state`] returns the value for JSON output.
 fn state_text(event: &v1::Event) -> &'static str {
     match event.state() {
         State::Asks => "needs approval",

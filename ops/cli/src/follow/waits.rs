@@ -51,7 +51,8 @@ impl Waits {
         }
     }
 
-    /// The reason why `job` waits, without the list of known labels if that was just printed.
+    /// The reason why `job` waits. Omits the list of known labels if the same list was just
+    /// printed.
     fn news<'a>(&mut self, job: &'a v1::Job) -> &'a str {
         if let Some(wait) = job.wait.as_ref().filter(|wait| wait.kind() == Kind::NoMatchingAgent)
             && let Some(labels) = job.waiting.strip_prefix(&wait.summary)

@@ -229,7 +229,7 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
     lines
 }
 
-/// The stage of a request as text output shows it.
+/// The stage of a deployment request, as shown in text output.
 pub(super) fn stage(request: &v1::DeployRequest) -> &str {
     match request.stage.as_str() {
         "asks" => "pending",

@@ -263,8 +263,8 @@ pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
     line
 }
 
-/// Of each cached step that succeeded by running again, why: `step 2 Link: cache miss: …`, or
-/// `not cached: …`.
+/// Returns one line for each cacheable step that ran again and succeeded. The line explains why the
+/// step ran, as in `step 2 Link: cache miss: …` or `not cached: …`.
 pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
     let again = |step: &&StepResult| step.cacheable && step.outcome == "success";
     let told = result.steps.iter().filter(again).filter(|step| !step.message.is_empty());

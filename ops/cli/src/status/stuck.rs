@@ -1,7 +1,8 @@
 //! Finds queued jobs that no agent can take, for `stead status`.
 //!
-//! A job that fits only agents that have left is reported here, but the farm never gives it up. The
-//! state machine decides which jobs are given up, so changing that would need a new feature level.
+//! If only agents that have left could run a job, this module reports the job, but the farm never
+//! fails the job as unplaceable. The state machine decides which jobs are unplaceable, so changing
+//! that rule would need a new feature level.
 
 use std::time::{Duration, Instant};
 

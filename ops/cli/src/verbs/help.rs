@@ -90,7 +90,7 @@ mod tests {
         }
     }
 
-    /// The arguments of each call of `stead` in the examples of `help`.
+    /// The arguments of each `stead` command in the examples of `help`.
     fn calls(help: &str) -> Vec<Vec<String>> {
         let examples = help.split_once("Examples:").map_or("", |(_, examples)| examples);
         let examples = examples.split("\n\n").next().unwrap_or_default().replace("\\\n", " ");

@@ -26,7 +26,8 @@ template:
           failureThreshold: 90
         resources:
           requests: {cpu: 100m, memory: 256Mi}
-          # Job containers count toward this limit. Set it to the agent container's memory request.
+          # Job containers count toward this limit. Set the limit to the agent container's memory
+          # request.
           limits: {memory: 11Gi}
         securityContext:
           privileged: true

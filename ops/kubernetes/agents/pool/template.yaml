@@ -23,7 +23,8 @@ template:
     hostUsers: false
     # An agent that crashed comes back with its key and its store, and reads the token anew.
     restartPolicy: OnFailure
-    # Lets jobs finish during a node upgrade. For spot nodes, set this to the time that pods get on preemption.
+    # Lets jobs finish during a node upgrade. For spot nodes, set this to the grace period that pods
+    # get when their node is preempted.
     terminationGracePeriodSeconds: 3600
     containers:
       - name: agent
