@@ -1,9 +1,10 @@
 //! A job's cache proxy for build tools (`steading_cas::door`).
 //!
 //! The proxy starts at the first step that appears to use it, and ends with the job. Each job has
-//! its own proxy, port and token, so the scopes that it may write are fixed at the start and expire
-//! with the job. On a farm, a job with secrets gets read-only access unless it sets `cache-mode`,
-//! because secrets cannot be masked in a tool's archives.
+//! its own proxy, port and token, so the parts of the cache that the job may write are fixed when
+//! the job starts, and the access expires with the job. On a farm, a job with secrets gets
+//! read-only access unless it sets `cache-mode`, because secrets cannot be masked in a tool's
+//! archives.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

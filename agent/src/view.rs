@@ -10,9 +10,9 @@
 //!   files there. A job that uses a program such as `sudo` or `docker` sees the machine's real
 //!   paths instead (`session/sight.rs`).
 //! - Creating the mounts costs more than a short job, so on a developer's machine the next job
-//!   reuses them. They must be at most ten seconds old, and neither the mount tables nor the root
-//!   directories of the job and the machine may have changed. Jobs with separate users always get
-//!   new mounts.
+//!   reuses them. For reuse, the mounts must be at most ten seconds old, and neither the mount
+//!   tables nor the root directories of the job and the machine may have changed. Jobs with
+//!   separate users always get new mounts.
 //! - `stead run` creates the first job's mounts while the run is planned (`Supervisor::rehearse`).
 
 use std::collections::BTreeSet;

@@ -1,14 +1,15 @@
 //! Prefetches the cache entries that a job's next steps had in the branch's last run, so that a
-//! series of hits costs one round trip. REAPI has no such call, so it uses Steading's `Results`
-//! service.
+//! series of hits costs one round trip. REAPI cannot look up several results in one call, so the
+//! prefetch uses Steading's `Results` service.
 //!
-//! A step receives a prefetched entry only if the step computed the same key itself. The entry
-//! comes from the first of the step's scopes that has a result. Each entry is used once, and only
-//! while it is fresh. A prefetched miss is never trusted.
+//! A step receives a prefetched entry only if the step computed the same key itself. A step
+//! searches several scopes (namespaces of the cache) in order, and the entry comes from the first
+//! scope that has a result. Each entry is used once, and only within ten seconds of the prefetch.
+//! If the prefetch found no entry, the step looks its key up again.
 //!
-//! After two hits in quick succession, the job's task blocks its own thread (`in_place`), which
-//! saves two thread switches per step. The cost is that a cancellation waits until the next step's
-//! key is computed and its hit is applied.
+//! After two hits in quick succession, the job's async task computes the next step's key on its own
+//! thread (`in_place`) instead of a worker thread, which saves two thread switches per step. The
+//! cost is that a cancellation waits until the next step's key is computed and its hit is applied.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -2,13 +2,13 @@
 //! workspace's siblings.
 //!
 //! A cached step that declares no inputs (`cache: true`) gets copies of the files that earlier
-//! steps left there, and its key covers them. Scanning the script for paths that leave the
-//! workspace would miss too many, so `outside.rs` does that only for files that are too large to
-//! copy, such as toolchains. A step that uses those files is uncacheable.
+//! steps left there, and its key covers them. Scanning the script for paths outside the workspace
+//! would miss too many accesses, so `outside.rs` scans only for files that are too large to copy,
+//! such as toolchains. A step that uses those files is uncacheable.
 //!
 //! Programs fill `/tmp` and `RUNNER_TEMP` with random names, so a step gets only the entries that
-//! it names, or all entries if it names the directory. Packages in the home directory are copied if
-//! the step names the program that fetched them.
+//! the step mentions by name. A step that mentions the directory itself gets all entries. Packages
+//! in the home directory are copied if the step names the program that fetched them.
 
 mod look;
 

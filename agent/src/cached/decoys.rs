@@ -1,13 +1,13 @@
-//! Detects whether a cached step used the Git repository, which is hidden from it, or the event
-//! payload, which is not in its key.
+//! Detects whether a cached step used the Git repository or the event payload. The repository is
+//! hidden from the step, and the payload is not part of the step's cache key.
 //!
-//! inotify reports when the step opens the event file or the decoy that replaces a repository. A
-//! step that used Git runs again without the cache and is not cached for a day. The result of a
-//! step that read the event is not stored.
+//! The sandbox replaces each repository with a decoy, a minimal fake repository. inotify reports
+//! when the step opens a decoy or the event file. A step that used Git runs again without the cache
+//! and is not cached for a day. The result of a step that read the event is not stored.
 //!
-//! Searching the inputs would not work. Bundlers and `go build` use Git without mentioning it, and
-//! one unused script that mentions `GITHUB_EVENT_PATH` would disable caching for a whole
-//! repository.
+//! Searching the step's inputs for mentions of Git or the event would not work. Bundlers and
+//! `go build` use Git without mentioning it, and one unused script that mentions
+//! `GITHUB_EVENT_PATH` would disable caching for a whole repository.
 
 use std::fs::{self, File, FileTimes};
 use std::io::{self, Write as _};

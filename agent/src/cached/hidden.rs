@@ -1,9 +1,11 @@
-//! Detects a step's access to files around its workspace that are not copied: settings with
-//! credentials, and large files. Such a step runs without the cache.
+//! Detects when a cached step accesses a file outside its workspace that was not copied into the
+//! sandbox. Large files and settings with credentials are not copied. A step that accesses them
+//! runs without the cache.
 //!
-//! A dangling symlink replaces each file. Its access time reveals even a check for existence, which
-//! an empty file would not. inotify reports listings of its directory. Redacted copies would not
-//! work, because no rule removes every secret from every format and leaves the file valid.
+//! A dangling symlink replaces each file. The symlink's access time changes even if the step only
+//! checks that the file exists. An empty placeholder file would not reveal that check. inotify
+//! reports listings of the symlink's directory. Redacted copies would not work, because no rule
+//! removes every secret from every format and leaves the file valid.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -254,13 +254,13 @@ pub(crate) fn in_any_run(
     same
 }
 
-/// Normalizes a file time of this job that was truncated to whole seconds, and returns any other
-/// time unchanged.
+/// Normalizes a file time that falls within this job and was truncated to whole seconds. Returns
+/// any other time unchanged.
 ///
 /// `file(COPY)` and `install()` of CMake 4.1.2 truncate times. A truncated time falls before or
 /// after the job's start (`begun_ns`) by chance, so it is replaced by the last whole second before
-/// the job's start. `until_ns` is the start of the step that wrote the file. Later times are that
-/// step's own and stay unchanged.
+/// the job's start. `until_ns` is the start of the step that wrote the file. A time at or after
+/// `until_ns` belongs to that step and stays unchanged.
 pub(super) fn without_second(time_ns: i64, begun_ns: i64, until_ns: i64) -> i64 {
     let last_ns = (begun_ns - 1).div_euclid(SECOND_NS) * SECOND_NS;
     let of_the_job = time_ns % SECOND_NS == 0 && (last_ns..until_ns).contains(&time_ns);

@@ -5,49 +5,54 @@
 //! properties hold the rest of what the step can see. The key does not depend on where, when or for
 //! whom the step runs.
 //!
-//! # What a step can see that the key does not cover
+//! # State that the key does not cover
 //!
-//! These gaps are accepted, because covering them would make every key differ or because no
-//! ordinary build depends on them.
+//! A step can observe the following state, although it is not part of the key. These gaps are
+//! accepted, because covering them would make every key differ or because no ordinary build depends
+//! on them.
 //!
 //! - CPU count, memory, disk size, load, priority, the time, process IDs, `/proc`, random numbers,
-//!   and limits (`ulimit`, cgroups, and the part that the user's other processes consume).
+//!   and limits (`ulimit`, cgroups, and how much of a limit the user's other processes consume).
 //! - The kernel release, unless the step mentions `uname` or `osrelease` in its script, in a file
 //!   that the script names, or in a build file such as `Makefile`, `configure` or `build.rs`.
 //! - CPU features beyond the x86-64 level, unless the step mentions `native`, `cpuinfo`, `cpuid` or
 //!   `lscpu` in the same places.
-//! - The times, owners, hard links, holes and directory order of tools, extended attributes of
-//!   their directories, and `noexec` on a mount below them. Logs and sockets among tools are
-//!   hidden.
-//! - `__pycache__` beside a module. Python validates it, except with `unchecked-hash`.
+//! - Metadata of the machine's tools: file times, owners, hard links, holes in sparse files, the
+//!   order of directory entries, extended attributes of directories, and `noexec` on a mount below
+//!   a tool directory. Logs and sockets in tool directories are hidden from the step.
+//! - `__pycache__` beside a module. Python validates the bytecode against the module, unless the
+//!   bytecode was compiled with `unchecked-hash`.
 //! - `binfmt_misc` interpreters, devices and the package database.
-//! - For ten seconds, writes to a tool through a memory map.
-//! - A writable disk image that replaces another with the same inodes and times.
+//! - Writes to a tool through a memory map, which go unnoticed for up to ten seconds.
+//! - A writable disk image that replaces another image with the same inodes and times.
 //! - A briefly full disk, if the step still succeeds, and properties of the data directory's file
 //!   system (`ls -U` order, `noatime`).
-//! - Library access to the Git repository in a step that mentions `cargo`, unless the script or a
-//!   build file shows that access. Cargo always looks for a repository. Running `git` is detected.
+//! - Access to the Git repository through a library, in a step that mentions `cargo`, unless the
+//!   script or a build file shows that access. The access is ignored because Cargo itself always
+//!   looks for a repository. Running `git` is detected.
 //! - `GITHUB_*` and `RUNNER_*` variables that only third-party code reads, and the run's number, ID
 //!   and attempt unless the script mentions them.
 //! - The agent's own environment, except variables that name a tool directory in `/usr` or `/opt`.
-//! - Entries of `/tmp` and `RUNNER_TEMP`, read or written, that neither the step nor a file that it
-//!   names mentions. Writes to `/var/tmp` and `/dev/shm`.
+//! - Reads and writes of entries in `/tmp` and `RUNNER_TEMP`, if the entry is mentioned neither in
+//!   the step nor in a file that the step names. Writes to `/var/tmp` and `/dev/shm`.
 //! - Programs' private state in the home directory, the times of files that earlier steps left
 //!   around the workspace, and the records that CMake and Cargo keep of their own probes.
 //! - The type and size that `lstat` reports for a large or secret entry of the home directory.
 //! - Later writes by an idle server that the step leaves running.
-//! - With `network`: responses, for as long as the workflow trusts them, and the machine's
-//!   `/etc/hosts`, certificates and proxies.
-//! - Hard links in the workspace (each name becomes a separate file), pipes and sockets (they end
-//!   with the step), and the times of directories that swapped places.
+//! - With `network`: responses from the network, until the result reaches its `max-age`, and the
+//!   machine's `/etc/hosts`, certificates and proxies.
+//! - Hard links in the workspace (each name becomes a separate file), pipes and sockets (they are
+//!   discarded when the step ends), and the times of directories that swapped places.
 //! - The order of writes within one earlier step, times set with `touch -d` (only their order
 //!   counts), and times after the year 2446.
-//! - Things that only an uncached step can see: machine files outside the tools that only a link, a
-//!   Makefile or a program names; `/run`, `/dev/shm` and most of `/etc`; mounts and keyrings of
-//!   earlier steps; directories two levels above the workspace; owners and extended attributes of
-//!   inputs and outputs; and the part of `RUNNER_TOOL_CACHE` that is not on `PATH`.
-//! - Failed writes to the machine that the step does not report.
-//! - The user `runner` (ID 1000), the host name `steading`, and times. Archives record all three.
+//! - State that the sandbox hides but an uncached step can see: files outside the machine's tool
+//!   directories, if only a link, a Makefile or a program refers to them; `/run`, `/dev/shm` and
+//!   most of `/etc`; mounts and keyrings of earlier steps; directories two levels above the
+//!   workspace; owners and extended attributes of inputs and outputs; and the part of
+//!   `RUNNER_TOOL_CACHE` that is not on `PATH`.
+//! - Writes to the machine's files that fail in the sandbox, if the step ignores the failure.
+//! - The sandbox's user `runner` (ID 1000), its host name `steading`, and file times. Archives that
+//!   the step creates record all three.
 //! - Inherited file descriptors, ignored SIGILL and SIGFPE, and an inherited `PR_SET_MDWE`.
 //!
 //! If steps run as the agent's own user, as in `stead run`, a process left by an earlier step can

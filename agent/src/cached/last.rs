@@ -1,10 +1,11 @@
 //! Records the dependencies of a job's steps in the branch's last run, on any agent. The record
-//! explains cache misses and drives prefetching (`ahead.rs`), so errors are ignored.
+//! only explains cache misses and drives prefetching (`ahead.rs`), so errors are ignored.
 //!
-//! The farm's cache has one entry per job and ref, in a scope like a build tool's. An entry per
-//! step would add a call to every hit. The entry is read once, and written at the job's end if a
-//! key changed. Runs from forks can read the entry, so it holds only each input's path and 16 bits
-//! of its digest. That is enough to name the inputs that changed.
+//! The record is one entry per job and ref in the farm's cache. These entries have their own
+//! namespace (scope), as each build tool's entries do. An entry per step would add a call to every
+//! hit. The entry is read once, and written at the job's end if a key changed. Runs from forks can
+//! read the entry, so it holds only each input's path and 16 bits of its digest. That is enough to
+//! name the inputs that changed.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

@@ -1,8 +1,9 @@
-//! The order in which a cached step wrote its outputs, and which outputs have the time of an input.
-//! The result stores both, because the tools of later steps compare file times.
+//! The order in which a cached step wrote its outputs, and which outputs have the same modification
+//! time as an input. The result stores both, because the tools of later steps compare file times.
 //!
-//! A hit gives the outputs new times, because its inputs come from another checkout. Ninja records
-//! absolute times in `.ninja_log` and `.ninja_deps`, so it rebuilds everything after a hit.
+//! A cache hit gives the outputs new times, because the step's inputs come from a different
+//! checkout than when the result was stored. Ninja records absolute times in `.ninja_log` and
+//! `.ninja_deps`, so it rebuilds everything after a hit.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -1,8 +1,9 @@
 //! Searches a step's script, its inputs and the job's fetched tools for secrets and variable names.
-//! Any of them may read a variable.
+//! All three are searched because any code that the step runs may read a variable.
 //!
-//! Every step reads its inputs again, and every miss copies them again, because a write through a
-//! memory map need not update a file's time. Search results are therefore remembered by content.
+//! Every cached step reads its inputs again, and every cache miss copies them again, because a
+//! write through a memory map need not update a file's time. Search results are therefore
+//! remembered by file content, not by file time.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read};

@@ -5,9 +5,9 @@
 //! contain it are removed, unless they are also used elsewhere, such as in an artifact or the
 //! source.
 //!
-//! Such a blob stays until eviction if an earlier run stored it, if `stead` was killed, or if it
-//! was uploaded to the coordinators in a result. Another job's result is not searched for values
-//! that this job masked before it found the result.
+//! A blob that contains a masked value stays until eviction if an earlier run stored it, if `stead`
+//! was killed, or if it was uploaded to the coordinators in a result. When this job reuses another
+//! job's result, the result is not searched for values that this job had already masked.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};

@@ -1,9 +1,11 @@
-//! Detects servers that a job started on this machine. Their responses differ in every run, unlike
-//! those of the outside world, which the cache trusts for a while.
+//! Detects servers that a job started on this machine. The cache assumes that responses from
+//! external servers stay valid for the step's `max-age` (a day by default), but a job's own server
+//! may respond differently in every run.
 //!
-//! A cached step with `network` shares the machine's network, because a separate one would need
-//! routes and NAT that an agent must not set up. Its result is neither stored nor reused while the
-//! job has a server, or while a listener exists that appeared after the job began.
+//! A cached step with `network` shares the machine's network, because a separate network would need
+//! routes and NAT that an agent must not set up. The step's result is neither stored nor reused
+//! while the job runs a server. The same applies while a socket is listening that was opened after
+//! the job started, because a daemon such as Docker may have opened it for the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

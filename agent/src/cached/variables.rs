@@ -1,8 +1,9 @@
-//! The environment of a cached step. It matches that of other steps, except that secret and
-//! run-specific variables are omitted unless the step's `env`, script or inputs name them.
+//! The environment of a cached step. A cached step gets the same variables as other steps, except
+//! for secret and run-specific variables, which are omitted unless the step's `env`, script or
+//! inputs name them.
 //!
-//! If the step gets a secret, its result is not stored. A hash of the secret in the key would let a
-//! reader guess weak secrets.
+//! If the step gets a secret, its result is not stored. A hash of the secret in the key would let
+//! anyone who can read the cache guess weak secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

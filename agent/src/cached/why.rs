@@ -139,8 +139,8 @@ impl Parts {
     }
 }
 
-/// The text shown for an entry of [`Parts::named`]. The names themselves are stored and compared
-/// across agent versions, so rewording one would report a change that never happened.
+/// The text shown for an entry of [`Parts::named`]. The entries' names are stored and compared
+/// across agent versions, so rewording a name would report a change that never happened.
 fn describe(name: &str) -> String {
     match name {
         ORDER => "the command or order of the earlier steps that wrote the inputs".to_owned(),

@@ -1,9 +1,10 @@
-//! The agent's connections to the coordinators, presented as one service that calls the leader.
+//! The agent's connections to the coordinators, presented as one service that sends each call to
+//! the leader.
 //!
 //! The agent keeps a connection to every coordinator, on which that coordinator announces the
-//! current leader. When the leader fails, the first announcement of its successor moves the session
-//! and all calls, without waiting for a new connection. If no announcement arrives, the agent tries
-//! the coordinators in turn and follows their leader hints.
+//! current leader. When the leader fails, the first announcement of its successor moves the agent's
+//! session and all calls to the new leader, without waiting for a new connection. If no
+//! announcement arrives, the agent tries the coordinators in turn and follows their leader hints.
 //!
 //! # Bulk connections
 //!

@@ -1,12 +1,13 @@
 //! Job containers, service containers and the containers of Docker actions.
 //!
-//! Process 1 of a job container or an action's container is a Steading supervisor. It exchanges the
-//! usual frames over the container's standard input and output, and receives the lease deadline. It
-//! exits when its input closes, so the container ends with the agent.
+//! Process 1 of a job container or an action's container is a Steading supervisor. It communicates
+//! with the agent over the container's standard input and output, in the same protocol as a
+//! supervisor outside a container, and receives the lease deadline. The supervisor exits when its
+//! input closes, so the container stops when the agent exits.
 //!
-//! Services have no supervisor. GitHub lets a step restart a service or read its log, and some
-//! images must be process 1. Services and networks therefore outlive a killed agent, and `sweep.rs`
-//! removes them later.
+//! Services have no supervisor. GitHub lets a step restart a service or read its log, and the
+//! entrypoint of some images must run as process 1. Services and networks therefore outlive a
+//! killed agent, and `sweep.rs` removes them later.
 
 mod asked;
 mod carried;

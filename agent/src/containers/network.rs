@@ -1,7 +1,7 @@
 //! A job's network, in which its containers find each other by name.
 //!
-//! Networks are not kept for the next job. That would leave one network per project on the engine,
-//! and Docker's default address pools allow only about thirty.
+//! Networks are not kept for the next job. Keeping them would leave one network per project on the
+//! engine, and Docker's default address pools allow only about thirty.
 
 use std::collections::HashMap;
 use std::path::Path;

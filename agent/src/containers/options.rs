@@ -249,9 +249,10 @@ fn named(word: &str) -> Option<(&str, Option<String>)> {
     Some((name, (!rest.is_empty()).then(|| value.to_owned())))
 }
 
-/// Splits by the rules of .NET (checked with 3.1.23), which GitHub's runner uses instead of a
-/// shell's. Blanks separate words, double quotes keep them together, and a backslash is special
-/// only before a double quote. In .NET a newline is part of a word; here only if `kept` is set.
+/// Splits a command line into words by the rules of .NET (checked with 3.1.23). GitHub's runner
+/// uses these rules instead of shell rules. Blanks separate words, double quotes keep them
+/// together, and a backslash is special only before a double quote. .NET treats a newline as part
+/// of a word. This function does so only if `kept` is set.
 pub(crate) fn split(line: &str, kept: bool) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
     let mut letters = line.chars().peekable();

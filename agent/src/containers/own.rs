@@ -1,15 +1,17 @@
 //! A private container engine for each job, for agents that several tenants share.
 //!
-//! The engine is Podman, running as the job's user under a separate supervisor. It starts when the
-//! job first connects. At the job's end, its processes are killed and its files are deleted.
+//! The engine is Podman, running as the job's user under a separate supervisor. The engine starts
+//! when the job first connects to it. When the job ends, the engine's processes are killed and its
+//! files are deleted.
 //!
 //! # Design
 //!
-//! - No request is filtered, because a process that escapes a container has only the permissions of
-//!   the job's steps. A shared engine behind a request filter would not be safe, because the agent
-//!   would have to trust image metadata and act on the machine for the job.
-//! - The job can replace the process that listens on the socket, so `client.rs` bounds all
-//!   responses.
+//! - Requests to the engine are not filtered, because a process that escapes a container has only
+//!   the permissions of the job's steps. A shared engine behind a request filter would not be safe,
+//!   because the agent would have to trust image metadata and perform operations on the machine on
+//!   the job's behalf.
+//! - The job can replace the process that listens on the engine's socket, so `client.rs` limits the
+//!   size and duration of the engine's responses.
 //! - The cost is that every job pulls its images again.
 //! - Workflows expect Docker, so the agent makes up for Podman's differences: health checks
 //!   (`podman_checks.rs`), containers that run as `$(id -u)` (`runtime.sh`), plain HTTP registries

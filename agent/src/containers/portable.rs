@@ -2,8 +2,8 @@
 //! without a C library.
 //!
 //! Each program is copied with its dynamic loader and libraries, and the copy is patched to find
-//! them. Starting an unpatched program through the loader would not work, because node would take
-//! the loader for its own executable.
+//! them. Starting an unpatched program through the loader would not work, because node would
+//! mistake the loader for the node executable.
 
 use std::ffi::CString;
 use std::fs::{self, Permissions};

@@ -1,7 +1,8 @@
 //! Removes the services and networks that killed agents left in the container engine.
 //!
-//! An agent removes the resources of its own data directory's jobs that are no longer running. It
-//! also removes the resources of any data directory on this machine that no agent has locked.
+//! Each resource is labeled with its job and its agent's data directory. An agent removes resources
+//! with its own data directory if their job is no longer running. It also removes resources with
+//! any other data directory on this machine if no agent holds that directory's lock.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

@@ -1,8 +1,8 @@
 //! Resource limits of jobs, and their enforcement.
 //!
-//! Each slot has a cgroup if the machine lets the agent create one. The agent uses cgroup v2 if it
-//! offers all required controllers, and cgroup v1 otherwise. Without cgroups, a resource limit of
-//! the slot's user bounds the number of processes, and the agent logs once which resources are
+//! Each slot has a cgroup if the machine lets the agent create one. The agent uses cgroup v2 if v2
+//! offers all required controllers, and cgroup v1 otherwise. Without cgroups, `RLIMIT_NPROC` limits
+//! the number of processes of the slot's user, and the agent logs once which resources are
 //! unlimited.
 //!
 //! # Design

@@ -14,8 +14,9 @@ use crate::globs::{check, literal, parts_of};
 /// many more ways than files.
 const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
 
-/// Returns the chosen paths that exist, without those inside another chosen path. For `dir/**`,
-/// `@actions/cache` 6.3.0 lists both, so tar archives a file once per directory above it.
+/// Returns the chosen paths that exist, omitting any path that is inside another chosen path. In
+/// contrast, `@actions/cache` 6.3.0 expands `dir/**` to both the directories and their contents, so
+/// tar archives each file again for every directory above it.
 pub(super) fn chosen(
     lines: &[String],
     workspace: &Path,

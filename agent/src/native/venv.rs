@@ -1,12 +1,14 @@
 //! Relocates Python virtual environments that are restored from a cache.
 //!
 //! A virtual environment contains the paths of the job that created it. In a job with other paths,
-//! it would fail to start or import from another job's workspace. A cache version per slot would
-//! not work, because jobs could no longer pass files to each other.
+//! the environment would either fail to start or import modules from another job's workspace.
+//! Giving each slot its own cache version would not work, because jobs in different slots could no
+//! longer pass files to each other through the cache.
 //!
-//! An archive therefore begins with its job's directories, unless those are the constant paths.
-//! They are in a zstd skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame
-//! holds a JSON list of pairs: the job's own path and the constant path.
+//! A cache archive therefore begins with the directory paths of the job that saved it, unless that
+//! job used the constant paths that most jobs see (`places.rs`). The paths are stored in a zstd
+//! skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame holds a JSON list of
+//! pairs: the job's own path and the constant path.
 
 use std::fs;
 use std::io::{self, Cursor, Read};

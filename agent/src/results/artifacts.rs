@@ -1,8 +1,9 @@
 //! The artifact API for GitHub's clients.
 //!
-//! Clients upload and download zip archives. The farm stores trees, so third-party actions and the
-//! built-in artifact actions see the same artifacts. A download is packed again, so the API reports
-//! no archive digest. A deleted artifact stays as an artifact without files, which listings omit.
+//! Clients upload and download zip archives. The farm stores each artifact as a directory tree, so
+//! third-party actions and the built-in artifact actions see the same artifacts. Each download
+//! builds a new zip archive, so the API reports no archive digest. A deleted artifact stays as an
+//! artifact without files, which listings omit.
 
 use std::sync::Arc;
 

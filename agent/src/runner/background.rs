@@ -1,12 +1,14 @@
 //! Background steps, which run concurrently with the steps that follow them.
 //!
 //! As on GitHub, a background step's effects and failure apply when the job waits for the step, in
-//! the order of the waits. Until then they stay in a separate copy of the job's state. A step that
-//! is skipped, or whose `env` or `if` cannot be evaluated, never starts and takes effect at once.
+//! the order of the waits. Until then, the effects stay in a separate copy of the job's state. A
+//! step that is skipped, or whose `env` or `if` cannot be evaluated, never starts, and its outcome
+//! applies at once.
 //!
 //! Concurrent steps are never cached, because one step may write the files that another reads. The
-//! writer of such a file is unknown, so a later cached step hits only if each file was written
-//! while the same steps were running as before.
+//! agent cannot tell which of the concurrent steps wrote a file. A later step therefore gets a
+//! cache hit only if, for each file, the same steps were running during the write as in the run
+//! that stored the result.
 
 use std::collections::BTreeMap;
 use std::future::Future;

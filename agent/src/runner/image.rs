@@ -1,5 +1,5 @@
-//! Docker actions. Each stage of such an action runs in its own container, beside the job's
-//! containers.
+//! Docker actions. Each stage (pre, main or post) of such an action runs in its own container,
+//! beside the job's containers.
 //!
 //! An action's image is built with `docker build` or `podman build`, because the engine's build API
 //! supports neither BuildKit nor `.dockerignore`.

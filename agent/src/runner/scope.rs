@@ -1,4 +1,5 @@
-//! The state that a list of steps shares. The list belongs to a job or to a composite action.
+//! A scope is the state that a list of steps shares. The list belongs to a job or to a composite
+//! action.
 //!
 //! A composite action's steps are an ordinary list in a scope of their own, so `turn.rs` runs all
 //! steps in the same way.

@@ -2,8 +2,9 @@
 //! replies to SYN packets. The kernel counts refusals, but not per port.
 //!
 //! A refusal alone proves nothing: steps poll their own servers, try `::1` before `127.0.0.1`, and
-//! test clients against closed ports. A port counts only if it never accepted a connection inside
-//! the sandbox and has a listener outside.
+//! test clients against closed ports. A refusal shows that the step needs a server outside the
+//! sandbox only if the port never accepted a connection inside the sandbox and has a listener
+//! outside.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};

@@ -1,9 +1,9 @@
-//! Empties an agent that is preempted, shut down or drained.
+//! Moves all jobs off an agent that is preempted, shut down or drained.
 //!
-//! The agent first returns all unstarted jobs in one call, so that they can run elsewhere at once.
-//! Running jobs may continue until shortly before the deadline. They are then stopped (SIGTERM, and
-//! SIGKILL after 3 s), and each is returned as soon as its processes are gone. The session stays
-//! open meanwhile, so that no lease expires early.
+//! The agent first returns all unstarted jobs to the coordinator in one call, so that they can run
+//! elsewhere at once. Running jobs may continue until shortly before the deadline. They are then
+//! stopped (SIGTERM, and SIGKILL after 3 s), and each is returned as soon as its processes are
+//! gone. The session stays open meanwhile, so that no lease expires early.
 //!
 //! # Jobs that are reported instead of returned
 //!
@@ -13,7 +13,7 @@
 //! has timed out. A failure does not decide the conclusion in these cases:
 //!
 //! - The failure followed the preemption notice, which may have caused it.
-//! - The job has an environment, so the next attempt may have to roll back a rollout.
+//! - The job has a deployment environment, so the next attempt may have to roll back a rollout.
 //! - The job has `continue-on-error`, so the run would continue without the job's outputs.
 //!
 //! `report.rs` bounds the time for such a report. After that time, the job is returned anyway.

@@ -1,9 +1,10 @@
 //! Checks whether this machine can run jobs at all. A broken agent would fail each job at once, and
 //! so would be offered the whole queue.
 //!
-//! An agent without node or bash only announces that with a label, and placement prefers other
-//! agents. Excluding the agent would block jobs that need neither program. Failing and retrying
-//! elsewhere would repeat a job's earlier steps in every attempt on a farm that has no node at all.
+//! An agent without node or bash still accepts jobs. It announces the missing program with a label,
+//! and the coordinator prefers other agents. Excluding the agent would block jobs that need neither
+//! program. Failing the job and retrying it on another agent would not work either: if no agent has
+//! node, every attempt would repeat the job's earlier steps.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -5,8 +5,8 @@
 //!
 //! A network namespace per job would avoid this, but outbound access from it requires root or a
 //! program such as `pasta`, which most machines lack. The agent's services and the machine's
-//! container engine also use the shared loopback interface. A server on a port that no step names
-//! therefore causes only a warning.
+//! container engine also use the shared loopback interface. Jobs therefore stay on that interface,
+//! and the agent can only warn about a server on a port that no step names.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

@@ -4,10 +4,12 @@
 //!
 //! - While the coordinators cannot accept a result, the agent keeps retrying, because returning the
 //!   job could repeat its deployments. The retries have a time limit if the job was cancelled or
-//!   the agent is leaving. A log waits only a minute for a full store, because it may never fit.
+//!   the agent is shutting down. If the coordinator's store is full, the upload of a log is retried
+//!   for only a minute, because the log may never fit.
 //! - Results and logs are uploaded without a local copy, so a job can finish on a full disk.
-//! - Short logs are uploaded concurrently with the result, and never as a pack. Packs are not
-//!   merged, and a new coordinator reads the index of every pack.
+//! - Short logs are uploaded concurrently with the result, and never as a pack (one object in the
+//!   object store that combines several small blobs). Packs are not merged, and a new coordinator
+//!   reads the index of every pack.
 
 use std::collections::BTreeMap;
 use std::fs::File;

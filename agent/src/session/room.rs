@@ -4,11 +4,11 @@
 //! agent declines jobs and reports the reason. The agent of `stead run` keeps accepting jobs,
 //! because no other agent could run them.
 //!
-//! The agent records when the disk was full and which job filled it. That job is the largest user
-//! of the exhausted resource (bytes or inodes), provided that removing its files would free enough.
-//! If that job fails, its message names the full disk. Other jobs that failed in a step during that
-//! time are retried. A job that keeps the disk full is stopped if other jobs are running or
-//! waiting.
+//! The agent records when the disk was full and which job filled it. The agent blames the job that
+//! uses the most of the exhausted resource (bytes or inodes), provided that removing the job's
+//! files would free enough. If that job fails, its failure message says that the disk was full.
+//! Other jobs that failed in a step while the disk was full are retried. A job that keeps the disk
+//! full is stopped if other jobs are running or waiting.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -170,9 +170,9 @@ impl Session<'_> {
     fn renew(&mut self) -> Result<(), Status> {
         // A connection that is silent for so long is dead, whatever TCP thinks.
         let oldest = self.unanswered.values().next().copied();
-        // With only one endpoint, a new session would use the same connection. The agent therefore
-        // waits one more renewal period for a TCP retransmission, until about the time when its
-        // jobs freeze.
+        // If the agent knows only one coordinator, a new session would use the same connection. The
+        // agent therefore waits one more renewal period for a TCP retransmission, until about the
+        // time when its jobs freeze.
         let is_alone = self.agent.agents.cluster().known().len() == 1;
         let silence_ms_max = SILENCE_MS_MAX + if is_alone { RENEW_PERIOD_MS } else { 0 };
         if oldest.is_some_and(|sent| boottime_ms() > sent + silence_ms_max) {

@@ -6,10 +6,10 @@
 //!   step's process. Shells and some build tools, such as go-task 3.55.0, do not forward the
 //!   signal, so their children could not clean up.
 //! - A shell continues after a command that caught SIGINT, so `process.rs` adds a `trap` that ends
-//!   the step's script. Scripts that this script starts have no such trap.
+//!   the step's script. Other scripts that the step's script starts have no such trap.
 //! - Concurrent steps share one supervisor, because separate supervisors would give them different
-//!   mounts and shared memory. The supervisor attributes a process to a step by its ancestors, or
-//!   by its process group once those have exited.
+//!   mounts and shared memory. The supervisor attributes a process to a step by the process's
+//!   ancestors, or by its process group once the ancestors have exited.
 
 use std::io::PipeReader;
 

@@ -3,9 +3,10 @@
 //! A step has two pipes, as on GitHub. If both have data, stdout comes first. A single pipe would
 //! preserve the order, but a line on stderr could then split a workflow command or a secret.
 //!
-//! Output on one stream may contain a value that the other stream has just masked, even between two
-//! reads. The supervisor therefore alternates between the streams until one is empty. It also reads
-//! all concurrent processes before it releases a process's output.
+//! A step may mask a value on one stream (`::add-mask::`) and then print it on the other, even
+//! between two of the supervisor's reads. The supervisor therefore alternates between the streams
+//! until one is empty. The supervisor also reads the output of all concurrent processes before it
+//! releases any process's output to the log.
 
 use std::io::PipeReader;
 

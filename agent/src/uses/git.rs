@@ -66,7 +66,8 @@ pub(super) enum GitError {
     /// Another try gives the same.
     #[error("{0}")]
     Settled(String),
-    /// Permanent too, but another `--actions` source would not help: a missing tag, for example.
+    /// A permanent failure like `Settled`, except that another `--actions` source would not help. A
+    /// missing tag is an example.
     #[error("{0}")]
     Unusable(String),
     #[error("{0}")]

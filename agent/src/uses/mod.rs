@@ -7,8 +7,8 @@
 //! - The coordinator never runs Git. It only records the commit that the run's first job resolved
 //!   (`coordinator/src/pins.rs`), so all jobs and attempts use that commit even if the tag moves.
 //! - If an action's server is unreachable, `stead run` warns and uses the commit that the tag last
-//!   resolved to. An agent of a farm does not, because its warnings go unread and the tag may have
-//!   moved for a good reason.
+//!   resolved to. An agent of a farm has no such fallback, because its warnings go unread and the
+//!   tag may have moved for a good reason.
 
 mod git;
 mod node;
@@ -109,7 +109,7 @@ pub(crate) struct Had {
 pub(crate) struct NotHad {
     pub(crate) message: String,
     pub(crate) class: FailureClass,
-    /// What the user can do about it.
+    /// Advice on how the user can fix the error.
     pub(crate) hint: Option<&'static str>,
 }
 

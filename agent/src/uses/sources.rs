@@ -9,10 +9,10 @@ use steading_pipeline::action::{GITHUB, RemoteAction};
 const OWNER: &str = "{owner}";
 const REPO: &str = "{repo}";
 
-/// Which repositories of actions are where: `PATTERN=SOURCE`. The pattern is `*`, `OWNER/*` or
-/// `OWNER/REPO`; the place a git URL or a folder, with `{owner}` and `{repo}` in it, or else
-/// with `/OWNER/REPO` after it. An action that names another server than GitHub is matched only by a
-/// pattern that begins with this server.
+/// Maps action repositories to the location to fetch them from, written as `PATTERN=SOURCE`. The
+/// pattern is `*`, `OWNER/*` or `OWNER/REPO`. The source is a Git URL or a directory, and may
+/// contain the placeholders `{owner}` and `{repo}`. If it has neither, `/OWNER/REPO` is appended.
+/// An action on a server other than GitHub matches only a pattern that begins with that server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActionSource {
     server: String,

@@ -1,16 +1,16 @@
 //! Offers the machine's own tools to setup actions in `RUNNER_TOOL_CACHE`.
 //!
-//! The layout is that of GitHub's runner: `TOOL/VERSION/ARCH`, with an empty `ARCH.complete` beside
-//! it.
+//! The tool cache has the same layout as on GitHub's runner: a directory `TOOL/VERSION/ARCH`, with
+//! an empty file `ARCH.complete` beside it.
 //!
 //! # Design
 //!
-//! - Node and npm are copies. The npm of Node.js 24.19.0 resolves a symlink to node, so
-//!   `npm install --global` would write to the machine's directories.
+//! - Node and npm are copies. The npm of Node.js 24.19.0 resolves a symlink to node, so with
+//!   symlinks `npm install --global` would write to the machine's directories.
 //! - Python is a virtual environment that appears as a full installation only to uv and Poetry. In
 //!   an installation made of symlinks, coverage.py would also measure the standard library.
 //! - Go consists of symlinks, so a step that writes through them changes the machine's Go.
-//! - JDKs are not offered, because `keytool` would write through the symlinks.
+//! - JDKs are not offered, because `keytool` would write through the symlinks to the machine's JDK.
 //! - If jobs run as separate users, each job has a fresh tool cache. Otherwise one project could
 //!   install programs that another project runs.
 

@@ -1,5 +1,6 @@
-//! The single list of the machine's files that a step sees. The sandbox mounts the list and the key
-//! covers its content. The package database is no substitute, because it misses modified files.
+//! The single list of the machine's files that a step sees. The sandbox mounts the listed files,
+//! and the cache key covers their content. The package database is no substitute, because it misses
+//! modified files.
 //!
 //! A Nix or Guix store is large and changes with every profile, so it is listed only if
 //! `cache.tools` names it.

@@ -1,9 +1,10 @@
 //! Watches tool directories with inotify, so that they need not be walked for every step.
 //!
 //! inotify misses writes through a memory map or another hard link, and changes on network file
-//! systems, so its silence is trusted only briefly. In that time, a tool changed through a new hard
-//! link can produce a result under the old key. A walk after every miss would be too slow. inotify
-//! also misses changes to symlinks on the way to a directory, so those are resolved every time.
+//! systems, so the agent assumes for at most ten seconds that no event means no change. In that
+//! time, a tool changed through a new hard link can produce a result under the old key. Walking the
+//! directories after every cache miss would be too slow. inotify also misses changes to symlinks on
+//! the way to a directory, so the agent resolves those symlinks every time.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Decides from a sandboxed execution whether the step must run without the cache.
 //!
-//! No list covers everything that a sandbox lacks, so the decision uses observed attempts, such as
-//! access to the network or to a hidden file. Any other failure is the step's own.
+//! No list covers everything that a sandbox lacks, so the decision depends on what the step tried
+//! to access, such as the network or a hidden file. Any other failure counts as a real failure of
+//! the step.
 
 use nix::unistd::geteuid;
 use steading_cas::tree::Entry;

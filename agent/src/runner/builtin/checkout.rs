@@ -7,12 +7,13 @@
 //!   runs Git itself in a directory that a job can write to, because Git's configuration can name
 //!   programs to run.
 //! - A job in a container uses the machine's Git, because many images have none. The container's
-//!   Git is used only if the machine's cannot work for the image's user.
+//!   Git is used only if the machine's Git cannot work for the image's user.
 //! - A checkout of the run's own branch gets the run's commit, whereas GitHub fetches the branch's
 //!   newest commit. With a fetch, provenance could name a commit that was not built, and
 //!   `stead run` would ignore unpushed changes.
 //! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. simple-git 3.36.0,
-//!   which actions use, refuses to run if an action passes it an environment with those variables.
+//!   which actions use, refuses to run if an action passes it an environment that sets Git
+//!   configuration through such variables.
 
 mod git;
 mod inputs;

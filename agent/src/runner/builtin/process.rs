@@ -1,7 +1,8 @@
 //! Runs the processes of built-in deployment actions.
 //!
-//! Calls to registries and platforms are processes of the job, so they use its user, network,
-//! logins and container. They are also frozen with the job when its lease is not renewed.
+//! Calls to registries and deployment platforms run as processes of the job, so they use the job's
+//! user, network, logins and container. They are also frozen with the job when its lease is not
+//! renewed.
 
 use std::time::Duration;
 

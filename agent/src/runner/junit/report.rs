@@ -160,7 +160,8 @@ struct Case {
     depth: usize,
     is_skipped: bool,
     /// Whether Vitest reported `time="0"`. Vitest 5.1.2 reports the tests that `--bail` left out as
-    /// passes, and only this time identifies them. A failed test counts regardless.
+    /// passes, and only the zero duration identifies them. A failed test is counted even if its
+    /// duration is zero.
     is_left_out: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,

@@ -329,9 +329,9 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
     blocking(prepare).await.map_err(io::Error::other)?
 }
 
-/// GitHub's runner 2.324.0 refuses to start unless it can list every directory above its own. With
-/// the machine's real paths, these are the directories of the slot, of all slots and of the agent.
-/// None of the names in them is secret. Blocks.
+/// GitHub's runner 2.324.0 refuses to start unless it can list every directory above its own. If
+/// the job sees the machine's real paths, these are the slot's directory, the parent directory of
+/// all slots, and the agent's directory. None of the names in them is secret. This function blocks.
 fn make_listable(workspace: &Workspace) -> io::Result<()> {
     if workspace.user().is_some() && workspace.seen().workspace == workspace.dir() {
         for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {

@@ -7,8 +7,8 @@
 //!   the same cache keys. The checkout runs as the slot's user, after a check of the tree's size.
 //! - Commits from forks are also fetched on ordinary agents, because agents for untrusted runs must
 //!   never see the forge's token.
-//! - Every job makes a fresh shallow fetch, over HTTP(S) only. A later job in the same slot could
-//!   modify a repository that was kept.
+//! - Every job makes a fresh shallow fetch, over HTTP(S) only. The repository is not kept between
+//!   jobs, because a later job in the same slot could modify it.
 
 mod git;
 mod workflows;

@@ -80,9 +80,9 @@ pub(super) async fn run(
         (git.is_contained, git.env) = (true, env);
     }
     let includes = token::keep(state, checkout)?;
-    // During the checkout, Git gets the token only from the environment. With the token in the file
-    // too, git-lfs 3.7.1 would send two headers, because it ignores the empty `http.extraHeader`
-    // that resets earlier values.
+    // During the checkout, Git gets the token only from the environment. If the token were also in
+    // its config file, git-lfs 3.7.1 would send two headers, because it ignores the empty
+    // `http.extraHeader` that resets earlier values.
     token::write(state, checkout, "")?;
     ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);

@@ -1,18 +1,19 @@
 //! `steading/rollout`: observes the deployed release, shifts traffic in steps with checks, and then
 //! watches the new release. When in doubt, it rolls back.
 //!
-//! Each phase is recorded under the lease before it is executed, and the next attempt repeats the
-//! last recorded phase. `shift` sets all weights, so it can safely run twice. Only an automatic
-//! rollback starts without waiting for its record.
+//! The coordinators record each phase under the job's lease before the agent executes the phase.
+//! The job's next attempt repeats the last recorded phase. The `shift` script sets all traffic
+//! weights, so it can safely run twice. Only an automatic rollback starts before its phase is
+//! recorded.
 //!
 //! # Failures
 //!
 //! - If the agent is lost or shuts down, it shifts no more traffic, and the next attempt continues.
-//! - If the leader is lost, the agent sends the phase again.
+//! - If the leader is lost, the agent repeats its request to record the phase.
 //! - If the cluster loses its quorum, the job's processes are frozen and no phase begins. Checks
 //!   count probes instead of time, so a job cannot pass a check while frozen.
-//! - A platform call that is still in flight has a lower `NUMBER` variable than the next attempt's
-//!   calls, so the platform can reject it.
+//! - The `NUMBER` variable grows with each shift and each attempt, so the deployment platform can
+//!   reject a delayed call from an earlier attempt.
 //! - If the job finishes in the middle of the rollout, the rollout is stuck, because the farm does
 //!   not know which release serves traffic.
 //! - Each try of a rollback has the same timeout as a shift, because a slow platform is slow in
