@@ -198,7 +198,7 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     let status = |farm: &Cluster| String::from_utf8(farm.output(&["status"]).stdout).unwrap();
     let named = "should not become the leader: the coordinator uses a different object store than coordinator 2 and 3";
     wait_for("status to name it", || status(&farm).contains(named));
-    assert_eq!(status(&farm).matches("object store differs").count(), 1);
+    assert_eq!(status(&farm).matches("is a copy").count(), 1);
     assert_ne!(farm.leader(), 0);
 
     // One of the others is away, and the last one starts anew: it is still known who is apart.
