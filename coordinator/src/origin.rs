@@ -35,7 +35,7 @@ const SEEN: &str = "origin-seen";
 /// How long an origin may take to show that it is there.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Pause between two looks of a coordinator that is one of several.
+/// Pause between health checks of the object store, in a cluster of several coordinators.
 const PERIOD: Duration = Duration::from_secs(3);
 
 /// After so many looks in vain it hands over: by then the others have tried as well.
