@@ -46,8 +46,10 @@ pub struct Config {
     pub limits: Option<limits::Setting>,
     /// Who says that the machine is about to go.
     pub preemption: Preemption,
-    /// How long after a notice the machine is still there, milliseconds.
-    pub leave_window_ms: u64,
+    /// How long the machine remains after a signal or a preemption notice, in milliseconds. With
+    /// `None`, the window is [`LEAVE_WINDOW_MS_DEFAULT`], and an on-demand agent that was only
+    /// signalled also waits for the jobs that cannot be repeated.
+    pub leave_window_ms: Option<u64>,
     pub containers: ContainersSetting,
     /// Images that stand for labels, in lower case: the steps of a job that asks for one run there,
     /// as on a machine of its own.

@@ -396,7 +396,9 @@ impl Job {
         let library = Library::new(ActionSettings::default(), dir.path());
         let agents = Agents::new(Cluster::single(channel));
         let results = Results::new(agents.clone(), dir.path().to_owned());
+        let guard = Default::default();
         let host = Host {
+            guard: &guard,
             is_beside: false,
             before: Before::default(),
             containers: &mut JobContainers::default(),

@@ -194,6 +194,7 @@ pub(crate) fn job(number: usize) -> NewJob {
         deploy: None,
         outlives_cancel: false,
         goes_back: false,
+        credentials: None,
         concurrency: None,
     }
 }

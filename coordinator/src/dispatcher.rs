@@ -15,8 +15,8 @@ use crate::sessions::Sessions;
 /// Before a batch is tried again that the replica had no room for.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How soon it is looked again at what waits: agents are kept for a job only for a while.
-const LOOKS_AGAIN: Duration = Duration::from_secs(30);
+/// How often the queue is examined without any change: some placement rules hold only for a while.
+const LOOKS_AGAIN: Duration = Duration::from_secs(5);
 
 /// The dispatcher of this coordinator; it works while this one leads.
 #[derive(Debug)]

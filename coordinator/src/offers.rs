@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use steading_base::blocking;
-use steading_core::{Job, Lease, Outcome, Proposal, State};
+use steading_core::{Job, Lease, Outcome, Proposal, Repetition, State};
 use steading_model::{Digest, FailureClass, Space};
+use steading_pipeline::credentials::TOKEN;
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -33,6 +34,14 @@ pub(crate) enum Offered {
     Nothing,
     /// What it needs cannot be had for now.
     NotNow,
+}
+
+/// The secrets that a job receives.
+#[derive(Default)]
+struct Secrets {
+    values: BTreeMap<String, String>,
+    /// The names in `values` that are declared safe to use in a repeated job.
+    repeatable: Vec<String>,
 }
 
 /// Makes offers of leases.
@@ -81,7 +90,7 @@ impl Offers {
         &self,
         state: &Arc<State>,
         job: &Job,
-    ) -> Result<(Bytes, BTreeMap<String, String>), DocumentError> {
+    ) -> Result<(Bytes, Secrets), DocumentError> {
         let (space, submission): (Space, Digest) = match state.run(job.run) {
             Some(run) => (run.definition.space(), run.definition.submission),
             None => (Space::UNDIVIDED, job.definition.spec),
@@ -96,7 +105,7 @@ impl Offers {
             && parsed.submission.secrets.is_empty()
             && parsed.submission.called.is_empty()
         {
-            return Ok((bytes, BTreeMap::new()));
+            return Ok((bytes, Secrets::default()));
         }
         let (state, run, job) = (Arc::clone(state), job.run, job.id);
         let read = blocking(move || {
@@ -104,7 +113,7 @@ impl Offers {
             let (own, bytes) = (documents.secrets(&parsed)?, documents.spec(&spec)?);
             // A caller may give some that the run does not have.
             if own.is_empty() && !has_shared && parsed.submission.called.is_empty() {
-                return Ok((bytes, BTreeMap::new()));
+                return Ok((bytes, Secrets::default()));
             }
             let (spec, mut secrets) = (documents.whole_spec(&spec)?, BTreeMap::clone(&own));
             // What the submission brings is stronger.
@@ -119,6 +128,10 @@ impl Offers {
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
                 secrets.insert(name.to_owned(), value);
             }
+            // By value, because a calling job can pass a secret on under another name.
+            let repeatable = state.run(run).into_iter().flat_map(|it| state.repeatable_secrets(it));
+            let repeatable = repeatable.filter(|name| !is_own(name));
+            let repeatable = Vec::from_iter(repeatable.filter_map(|it| secrets.get(it)));
             let mut secrets =
                 spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?;
             // The environment's are the strongest, and no caller has to pass them on, as on GitHub.
@@ -128,7 +141,7 @@ impl Offers {
             for (project, name, whole, sealed) in state
                 .secrets_of_deploy(job)
                 .into_iter()
-                .filter(|it| is_named(it.1) || it.1 == "GITHUB_TOKEN")
+                .filter(|it| (is_named(it.1) || it.1 == TOKEN) && !spec.is_denied(it.1))
             {
                 let value = documents.all().sealer().open_value(project, &whole, sealed);
                 let lost = |error| {
@@ -139,7 +152,9 @@ impl Offers {
                 secrets.retain(|other, _| !other.eq_ignore_ascii_case(name));
                 secrets.insert(name.to_owned(), value.map_err(lost)?);
             }
-            Ok((bytes, secrets))
+            let repeatable = secrets.iter().filter(|(_, value)| repeatable.contains(value));
+            let repeatable = repeatable.map(|(name, _)| name.clone()).collect();
+            Ok((bytes, Secrets { values: secrets, repeatable }))
         });
         read.await.map_err(unreadable(SPEC, &spec))?
     }
@@ -160,7 +175,7 @@ fn assemble(
     job: &Job,
     lease: Lease,
     spec: Bytes,
-    secrets: BTreeMap<String, String>,
+    secrets: Secrets,
 ) -> Option<v1::Offer> {
     let run = state.run(job.run)?;
     let inline = spec.len() <= INLINE_SPEC_BYTES_MAX;
@@ -171,7 +186,14 @@ fn assemble(
         project_number: run.definition.space().number(),
         shares_hermetic: state.shares_hermetic(&run.definition),
         spec_digest: job.definition.spec.to_string(),
-        secrets: secrets.into_iter().collect(),
+        secrets: secrets.values.into_iter().collect(),
+        repeatable_secrets: secrets.repeatable,
+        repetition: match state.repetition(job) {
+            Repetition::Unrecorded => v1::Repetition::Unspecified,
+            Repetition::UntilSideEffects => v1::Repetition::UntilSideEffects,
+            Repetition::Never => v1::Repetition::Never,
+        }
+        .into(),
         spec: if inline { spec } else { Bytes::new() },
         run_attempt: run.retries + 1,
         retried_by: run.retried_by.as_ref().map_or("", |it| state.actor_of(it)).to_owned(),

@@ -95,6 +95,7 @@ pub mod first {
     }
 
     #[derive(Clone, PartialEq, prost::Oneof)]
+    #[allow(clippy::large_enum_variant, reason = "it mirrors the generated message")]
     pub enum Hear {
         #[prost(message, tag = "1")]
         Welcome(Welcome),

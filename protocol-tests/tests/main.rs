@@ -29,6 +29,7 @@ mod promotion;
 mod readers;
 mod removed;
 mod scopes;
+mod side_effects;
 mod simulation;
 mod slots;
 mod spot;

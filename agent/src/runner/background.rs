@@ -141,7 +141,7 @@ impl<'a> Background<'a> {
                 return job.record(index, &step.id, turn, job.now_ms());
             }
         };
-        let Host { blobs, library, results, lease, has_bash, .. } = *host;
+        let Host { blobs, library, results, lease, has_bash, guard, .. } = *host;
         let (agents, cache) = (host.agents.clone(), host.cache.clone());
         let (environment, runner) = (host.environment.clone(), host.runner.clone());
         let ends = CancellationToken::new();
@@ -167,6 +167,7 @@ impl<'a> Background<'a> {
                 cache,
                 is_beside: true,
                 before: Before::default(),
+                guard,
             };
             let mut job = Job {
                 since,

@@ -103,6 +103,15 @@ impl Call {
         program.into_iter().chain(self.env.iter().map(|(_, value)| value))
     }
 
+    /// Every text that the action's program receives from its step or its metadata.
+    pub(super) fn texts(&self) -> impl Iterator<Item = &String> {
+        let image_env = match &self.program {
+            Program::Node { .. } => None,
+            Program::Image(image) => Some(image.env.values()),
+        };
+        self.parts().chain(image_env.into_iter().flatten())
+    }
+
     /// What the action has in its environment besides the step's.
     pub(super) fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
         env.retain(|(name, _)| !self.env.iter().any(|(own, _)| own == name));

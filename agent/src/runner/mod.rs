@@ -15,6 +15,7 @@ mod effects;
 mod end;
 mod files;
 mod given;
+mod guard;
 mod hash_files;
 mod image;
 mod junit;
@@ -56,6 +57,7 @@ pub(crate) use contained::wanted_containers;
 use effects::written;
 pub use end::JobEnd;
 use end::{StepEnd, conclusion_of, job_timed_out};
+pub use guard::Guard;
 use matchers::{Matchers, Problems};
 use output::{StepOutput, mask_annotation};
 pub(crate) use prepared::METADATA;
@@ -98,6 +100,7 @@ pub struct Host<'a> {
     /// Other steps run at the same time.
     pub is_beside: bool,
     pub before: Before,
+    pub guard: &'a Guard,
 }
 
 /// What a job's containers took before its first step.
@@ -141,6 +144,8 @@ pub struct Signals {
     pub stop: CancellationToken,
     /// The machine is about to go away: what fails from now on may do so for that.
     pub notice: CancellationToken,
+    /// Set once the coordinator would no longer retry the job, so that stopping it would fail it.
+    pub unrepeatable: CancellationToken,
 }
 
 /// Runs all steps of the job and says how it ended. `progress` hears of every step.

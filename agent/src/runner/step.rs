@@ -13,6 +13,7 @@ use super::door::offer_door;
 use super::effects::Effects;
 use super::end::{Executed, StepEnd, out_of_memory};
 use super::given::{Call, Given, Program, Script, Work, environment};
+use super::guard::wait_for_record;
 use super::of_the_run::{OF_THE_RUN, names_commit, variables_of_the_run};
 use super::output::StepOutput;
 use super::process::{not_done, run_process};
@@ -85,6 +86,7 @@ async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
             Err(StepEnd::failure("the step has nothing to run"))
         }
         (_, Some(call)) => {
+            wait_for_record(&mut work, call.texts()).await?;
             begin_processes(work.state, mark_of(work.state, given, call.parts())).await;
             run_call(work, call).await
         }
@@ -95,6 +97,7 @@ async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
             };
             let script = work.state.evaluate(evaluate).await.map_err(StepEnd::failure)?;
             let parts = [&script.text, &script.working_directory];
+            wait_for_record(&mut work, parts.into_iter()).await?;
             let mark = mark_of(work.state, given, parts.into_iter().chain(&script.shell.template));
             let why = match Box::pin(through_cache(work.lend(), &script, mark)).await {
                 Ok(done) => return done,

@@ -329,6 +329,7 @@ async fn run_steps(
     }
     let path = environment.get("PATH").cloned().unwrap_or_default();
     let (waits, has_waited) = tokio::sync::watch::channel(None);
+    let guard = held.guard(job);
     let host = Host {
         supervisor,
         containers,
@@ -354,6 +355,7 @@ async fn run_steps(
         },
         is_beside: false,
         before: job.before.clone(),
+        guard: &guard,
     };
     let progress = |step: v1::StepProgress| agent.tell_step(held, step);
     // Both are found by the time that they are needed.

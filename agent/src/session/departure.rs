@@ -5,6 +5,9 @@
 //! stopped (SIGTERM, and SIGKILL after 3 s), and each is returned as soon as its processes are
 //! gone. The session stays open meanwhile, so that no lease expires early.
 //!
+//! A signal alone sets no deadline for an on-demand machine. Unless the operator has set a window,
+//! the agent therefore lets jobs that cannot be repeated run to their end.
+//!
 //! # Jobs that are reported instead of returned
 //!
 //! A job whose conclusion was already decided (`JobEnd::is_settled`) is reported, even if its
@@ -25,7 +28,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::held::Held;
 use super::{Agent, Identity};
+use crate::config::LEAVE_WINDOW_MS_DEFAULT;
 
 /// What a window needs at its end, milliseconds: three seconds between TERM and KILL, and
 /// the calls that give the leases back.
@@ -42,6 +47,8 @@ pub(super) struct Departure {
     /// What the coordinator wants; none: that the agent works.
     order: watch::Sender<Option<Order>>,
     leaving: CancellationToken,
+    /// Set by a preemption notice: the machine goes away whatever the agent does.
+    pub(super) preempted: CancellationToken,
 }
 
 /// Somebody wants the agent empty.
@@ -96,7 +103,7 @@ impl Agent {
             let obey = async {
                 if let Some(order) = order {
                     self.hand_back(None, false).await;
-                    self.stop_by(order.by).await;
+                    self.stop_by(order.by, |_| true).await;
                 }
                 std::future::pending::<()>().await;
             };
@@ -106,20 +113,33 @@ impl Agent {
                 changed = orders.changed() => if changed.is_err() { return },
             }
         }
-        let window = Duration::from_millis(self.config.leave_window_ms);
-        let until = Instant::now() + window;
+        let window = self.config.leave_window_ms.unwrap_or(LEAVE_WINDOW_MS_DEFAULT);
+        let window = Duration::from_millis(window);
         tracing::info!(?window, held = self.held.leases().len(), "the agent is shutting down");
         self.departure.leaving.cancel();
-        self.held.all().iter().for_each(|held| held.signals.notice.cancel());
-        let reserve = Duration::from_millis(RESERVE_MS).min(window / 2);
-        let leave = async {
-            tokio::join!(self.hand_back(Some(window), true), self.stop_by(Some(until - reserve)));
-            self.held.emptied().await;
-        };
-        if tokio::time::timeout_at(until, leave).await.is_err() {
+        let has_time = self.config.leave_window_ms.is_none() && !self.config.spot;
+        if has_time && self.held.all().iter().any(|held| held.is_unrepeatable()) {
+            tracing::warn!(
+                "waiting for jobs that cannot be repeated; send the signal again to stop them now"
+            );
+            let finish = self.empty(window, |held| !held.is_unrepeatable());
+            self.departure.preempted.run_until_cancelled(finish).await;
+        }
+        if tokio::time::timeout(window, self.empty(window, |_| true)).await.is_err() {
             tracing::warn!("the shutdown window expired before all jobs were returned");
         }
         stop.cancel();
+    }
+
+    /// Waits until the agent holds no job. The jobs that `may_stop` selects are stopped in time to
+    /// be returned within `window`.
+    async fn empty(&self, window: Duration, may_stop: fn(&Held) -> bool) {
+        let by = Instant::now() + window - Duration::from_millis(RESERVE_MS).min(window / 2);
+        for held in self.held.all().iter().filter(|held| may_stop(held)) {
+            held.signals.notice.cancel();
+        }
+        tokio::join!(self.hand_back(Some(window), true), self.stop_by(Some(by), may_stop));
+        self.held.emptied().await;
     }
 
     /// Gives back what has not begun, in one call.
@@ -161,7 +181,7 @@ impl Agent {
     }
 
     /// Stops, from then on, what has not ended by itself.
-    async fn stop_by(&self, by: Option<Instant>) {
+    async fn stop_by(&self, by: Option<Instant>, may_stop: fn(&Held) -> bool) {
         let Some(by) = by else {
             return;
         };
@@ -169,7 +189,7 @@ impl Agent {
             () = tokio::time::sleep_until(by) => (),
             () = self.held.emptied() => return,
         }
-        for held in self.held.all() {
+        for held in self.held.all().iter().filter(|held| may_stop(held)) {
             held.leave();
         }
     }

@@ -11,8 +11,9 @@ use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::job::Job;
 use crate::logs::JobLogs;
-use crate::runner::{JobEnd, Signals};
+use crate::runner::{Guard, JobEnd, Signals};
 use crate::supervisor::{LeaseHandle, boottime_ms};
 
 /// Names a lease.
@@ -90,7 +91,28 @@ impl Held {
 
     /// Nobody else will ever get the job, so it goes on whatever becomes of the coordinators: until they refuse it.
     pub(super) async fn go_on_alone(&self) {
+        self.signals.unrepeatable.cancel();
         self.extend(NEVER_MS).await;
+    }
+
+    /// Whether stopping the job would fail it, instead of moving it to another agent.
+    pub(super) fn is_unrepeatable(&self) -> bool {
+        self.signals.unrepeatable.is_cancelled()
+    }
+
+    /// The guard for the side effects of the job, whose steps are about to start.
+    pub(super) fn guard(&self, job: &Job) -> Guard {
+        match job.repetition {
+            v1::Repetition::UntilSideEffects => {
+                let (signals, leaving) = (self.signals.clone(), self.leaving.clone());
+                Guard::new(&job.spec, &job.secrets, &job.repeatable_secrets, signals, leaving)
+            }
+            v1::Repetition::Never => {
+                self.signals.unrepeatable.cancel();
+                Guard::default()
+            }
+            v1::Repetition::Unspecified => Guard::default(),
+        }
     }
 
     /// Waits until the lease is known to last.

@@ -24,6 +24,9 @@ pub(super) struct Job {
     pub(super) scopes: Scopes,
     pub(super) spec: JobSpec,
     pub(super) secrets: BTreeMap<String, String>,
+    pub(super) repetition: v1::Repetition,
+    /// The names in `secrets` that do not count as side effects.
+    pub(super) repeatable_secrets: Vec<String>,
     /// Its container stands for a machine that it asked for.
     pub(super) is_machine: bool,
     pub(super) before: Before,
@@ -68,6 +71,7 @@ impl Job {
 
 pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (FailureClass, String)> {
     let (space, scopes) = (Space::from_number(offer.project_number), Scopes::of(&offer));
+    let repetition = offer.repetition();
     let bytes: Bytes = if offer.spec.is_empty() {
         let digest: Digest = offer
             .spec_digest
@@ -96,6 +100,8 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
         scopes,
         spec,
         secrets,
+        repetition,
+        repeatable_secrets: offer.repeatable_secrets,
         is_machine: false,
         before: Before::default(),
     })

@@ -229,6 +229,7 @@ pub async fn run_until(
                 notice,
                 "received a preemption notice; the machine is about to shut down"
             );
+            agent.departure.preempted.cancel();
             leave.cancel();
             std::future::pending::<()>().await;
         };

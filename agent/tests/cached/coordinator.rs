@@ -117,6 +117,13 @@ impl Agents for Script {
         unscripted()
     }
 
+    async fn begin_side_effects(
+        &self,
+        _: tonic::Request<v1::BeginSideEffectsRequest>,
+    ) -> Result<tonic::Response<v1::BeginSideEffectsResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("no offer of this coordinator asks for it"))
+    }
+
     async fn release_lease(
         &self,
         _: tonic::Request<v1::ReleaseLeaseRequest>,

@@ -29,7 +29,7 @@ async fn after_a_notice_what_was_not_started_goes_back_first_and_what_ends_in_ti
 
 #[tokio::test]
 async fn what_does_not_end_in_the_window_is_stopped_and_given_back() {
-    let mut farm = Farm::start_with(|config| config.leave_window_ms = 6_000).await;
+    let mut farm = Farm::start_with(|config| config.leave_window_ms = Some(6_000)).await;
     farm.hello(&[]).await;
     farm.run(1, &["echo $$ >> MARK; sleep 1000"]).await;
     let pid = farm.until_marked().await;

@@ -113,6 +113,13 @@ impl Agents for Coordinator {
         Ok(Response::new(v1::CompleteAttemptResponse::default()))
     }
 
+    async fn begin_side_effects(
+        &self,
+        _: tonic::Request<v1::BeginSideEffectsRequest>,
+    ) -> Result<tonic::Response<v1::BeginSideEffectsResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("no offer of this coordinator asks for it"))
+    }
+
     async fn release_lease(
         &self,
         request: Request<v1::ReleaseLeaseRequest>,
@@ -488,7 +495,7 @@ fn config(dir: &Path, store: &Store) -> Config {
         images: Default::default(),
         properties: BTreeMap::new(),
         preemption: Preemption { file: Some(dir.join("notice")), gce: None },
-        leave_window_ms: 30_000,
+        leave_window_ms: Some(30_000),
         actions: Default::default(),
         health: Default::default(),
         program: vec![env!("CARGO_BIN_EXE_steading-agent").to_owned()],

@@ -100,6 +100,11 @@ impl<'a> Explainer<'a> {
             let names = at.iter().filter_map(|id| Some(state.agent(*id)?.definition.name.clone()));
             return Some(Wait::Elsewhere { agents: names.collect() });
         }
+        if let Wait::Turn { .. } = wait
+            && crate::placement::on_demand::is_awaited(state, job, state.now(), connected)
+        {
+            return Some(Wait::OnDemand);
+        }
         Some(wait.clone())
     }
 

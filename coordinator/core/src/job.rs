@@ -84,6 +84,7 @@ impl State {
             waits,
             ahead: if bounded { ahead } else { 0 },
             run_attempt: self.run_attempt(run),
+            began_side_effects: false,
         };
         self.set_job(turn, id, Some(row));
         self.edit_run(turn, run, |run| run.counts.total += 1);

@@ -107,6 +107,7 @@ impl State {
         self.edit_job(turn, id, |job| {
             job.status = JobStatus::Leased { agent, incarnation, epoch, cancelling: false };
             job.attempts += 1;
+            job.began_side_effects = false;
             // What had its turn once is not to wait for it again.
             job.ahead = 0;
             job.agent = Some(agent);
@@ -159,6 +160,9 @@ impl State {
         }
         match cancelling {
             true => self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled())),
+            false if self.began_side_effects(lease.work.job) => {
+                self.cancel_after_restore(turn, lease.work.job);
+            }
             false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
             // It may have gone well: as a failure it would set off the jobs that take it back.
             false => self.finish_job(
@@ -179,7 +183,7 @@ impl State {
         let cancelling = self.is_cancelling(lease);
         self.end_lease(turn, lease).ok_or(Rejection::LeaseStale)?;
         let job = lease.work.job;
-        match (started, class) {
+        match (started || self.began_side_effects(job), class) {
             _ if cancelling => self.finish_job(turn, job, cancelled(&self.notes().job_cancelled())),
             // Nothing was tried, so nothing is counted.
             (false, class) if class.is_infrastructure() => self.requeue(turn, job),
@@ -292,6 +296,9 @@ impl State {
                     ..outcome
                 },
             );
+        } else if job.began_side_effects {
+            let message = self.notes().side_effects_not_repeated(&outcome.message, job.run);
+            self.finish_job(turn, work.job, Outcome { message, ..outcome });
         } else if left {
             let pool = job.agent.filter(|_| preempted).and_then(|agent| self.agent(agent));
             let pool = pool.map(|agent| agent.definition.pool.clone());

@@ -62,7 +62,7 @@ pub const LEVEL_THIRTEENTH: u32 = 13;
 
 /// From this level on, the messages that are stored in rows use their current wording. See
 /// `notes.rs`.
-pub(crate) const LEVEL_FOURTEENTH: u32 = 14;
+pub const LEVEL_FOURTEENTH: u32 = 14;
 
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
@@ -75,6 +75,7 @@ impl Proposal {
     pub const fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
+            Self::BeginSideEffects { .. } => LEVEL_FOURTEENTH,
             Self::RetryRun { concurrency: Some(_), .. } => LEVEL_ELEVENTH,
             Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,

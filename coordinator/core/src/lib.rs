@@ -60,6 +60,7 @@ mod retry;
 mod rows;
 mod run;
 mod share;
+mod side_effects;
 mod signers;
 mod state;
 mod table;
@@ -91,8 +92,8 @@ pub use image::ImageError;
 pub use index::Load;
 pub use job::names_no_cause;
 pub use level::{
-    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH,
-    LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
+    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTEENTH, LEVEL_FOURTH, LEVEL_SECOND,
+    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
 };
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use promotion::{Unmet, alias_of, matches, topic_of};
@@ -106,6 +107,7 @@ pub use rows::{
     Agent, Artifact, Cancel, Claim, ClaimKey, Drain, EndedAttempt, Group, GroupKey, Job, JobCounts,
     JobStatus, Matrix, Member, Run, StaleResults, Waiter,
 };
+pub use side_effects::{Credentials, Repetition};
 pub use signers::{Issuer, PublicKey, Rotation, SigningKey};
 pub use state::State;
 pub use table::Write;

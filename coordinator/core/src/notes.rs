@@ -41,6 +41,24 @@ macro_rules! notes {
     };
 }
 
+// Sentences that first appeared at level 14.
+#[allow(clippy::unused_self, reason = "a later level may reword them")]
+impl Notes {
+    pub(crate) fn side_effects_not_repeated(self, cause: &str, run: impl Display) -> String {
+        format!(
+            "interrupted: {cause}; not retried, because a step that may have side effects had \
+             started: check what the step did, then run `stead retry {run}`"
+        )
+    }
+
+    pub(crate) fn side_effects_before_restore(self, run: impl Display) -> String {
+        format!(
+            "interrupted: the farm was restored, and a step that may have side effects could \
+             have run before: check whether it did, then run `stead retry {run}`"
+        )
+    }
+}
+
 // Jobs and their attempts.
 notes! {
     agent_restarted() => "the agent restarted",

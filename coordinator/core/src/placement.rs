@@ -20,6 +20,7 @@ mod agents;
 pub(crate) mod lacks;
 mod lost;
 mod memory;
+pub(crate) mod on_demand;
 mod room;
 
 use std::cmp::Reverse;
@@ -82,9 +83,9 @@ pub fn place(
 }
 
 /// Which kind of machine the job is better off with, if it may choose.
-pub(crate) fn wish(job: &Job, now: Timestamp) -> Option<Provisioning> {
+pub(crate) fn wish(state: &State, job: &Job, now: Timestamp) -> Option<Provisioning> {
     let definition = &job.definition;
-    if is_urgent(job, now) || job.preemptions > 0 {
+    if is_urgent(job, now) || job.preemptions > 0 || on_demand::is_preferred(state, job) {
         return Some(Provisioning::OnDemand);
     }
     (definition.spot == Some(Spot::Prefer)).then_some(Provisioning::Spot)
@@ -366,7 +367,7 @@ impl<'a> Pass<'a> {
                 return;
             }
             self.assign(job, best, lane, project);
-        } else if is_passed || self.lost(job).waits {
+        } else if is_passed || self.lost(job).waits || self.waits_for_on_demand(job, lane) {
             let all = &mut self.lines[at].shunning;
             *all.entry(alike).or_default() += 1;
             if all.len() >= SHUNNING_MAX || all.values().sum::<usize>() >= PASSED_MAX {

@@ -64,6 +64,8 @@ pub enum Proposal {
     /// started, tried again and counted, for another agent may be able to; started, the
     /// end of the job.
     ReleaseLease { lease: Lease, class: FailureClass, started: bool },
+    /// The lease's attempt is about to start a step with side effects. Idempotent.
+    BeginSideEffects { lease: Lease },
     /// The end of an attempt, once its result is durable.
     CompleteAttempt { lease: Lease, outcome: Outcome },
     /// Wants to execute an action that the cache does not have.
@@ -238,6 +240,7 @@ variants! { Proposal {
     7 = Assign { assignments },
     8 = ExpireLeases { leases },
     9 = ReleaseLease { lease, class, started },
+    120 = BeginSideEffects { lease },
     10 = CompleteAttempt { lease, outcome },
     11 = ClaimAction { scope, action, lease },
     12 = ResolveClaim { scope, action, lease, resolution },

@@ -194,11 +194,14 @@ pub struct Job {
     pub ahead: u32,
     /// The attempt of its run, from 1, in which it came or last came back; not noted before the ninth feature level.
     pub run_attempt: Option<u32>,
+    /// Whether the latest attempt has started a step with side effects.
+    pub began_side_effects: bool,
 }
 
 record! { Job {
     id, run, definition, priority, status, attempts, infrastructure_retries, agent, queued,
-    started, finished, version, user_retries, preemptions, avoid_pool, waits, ahead, run_attempt,
+    started, finished, version, user_retries, preemptions, avoid_pool, waits, ahead, run_attempt;
+    began_side_effects,
 } }
 
 impl Job {

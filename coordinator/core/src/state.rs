@@ -297,6 +297,7 @@ impl State {
             }
             Proposal::Assign { assignments } => self.assign(turn, &assignments),
             Proposal::ExpireLeases { leases } => self.expire_leases(turn, &leases),
+            Proposal::BeginSideEffects { lease } => self.begin_side_effects(turn, lease),
             Proposal::ReleaseLease { lease, class, started } => {
                 self.release_lease(turn, lease, class, started)
             }

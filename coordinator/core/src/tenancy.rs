@@ -140,9 +140,11 @@ pub struct NewValue {
     pub bytes: Vec<u8>,
     /// For trusted runs alone.
     pub trusted_only: bool,
+    /// Whether a step that is given this secret is safe to repeat.
+    pub repeatable: bool,
 }
 
-record! { NewValue { bytes, trusted_only } }
+record! { NewValue { bytes, trusted_only; repeatable } }
 
 /// A secret or variable of a project.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -205,6 +205,7 @@ impl Stage {
                 class: class(words[1]),
                 started: options.flag("started"),
             },
+            "side-effects" => Proposal::BeginSideEffects { lease: self.lease(words[0]) },
             "complete" => Proposal::CompleteAttempt {
                 lease: self.lease(words[0]),
                 outcome: outcome(words[1], words.get(2).copied()),
@@ -403,6 +404,12 @@ pub fn job(word: &str) -> NewJob {
         deploy: promotion::deploy(&options),
         outlives_cancel: options.flag("always"),
         goes_back: options.flag("returning"),
+        credentials: Some(crate::Credentials {
+            always: options.flag("publishes"),
+            secrets: Vec::from_iter(options.named.get("secret").map(|it| (*it).to_owned())),
+        })
+        .filter(|it| it.always || !it.secrets.is_empty())
+        .map(Into::into),
     }
 }
 

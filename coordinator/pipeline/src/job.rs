@@ -21,7 +21,7 @@ pub use crate::result::{
 };
 use crate::uses::ActionReference;
 
-use crate::rights::{CacheMode, ID_TOKEN, Level};
+use crate::rights::CacheMode;
 
 /// The language as this version understands it. A run keeps the dialect that it
 /// was planned with.
@@ -173,6 +173,10 @@ pub struct JobSpec {
     /// `None`: the pipeline does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<BTreeMap<String, String>>,
+    /// `x-steading.repeatable`: whether the job is safe to run again after its agent is lost. `None`
+    /// leaves the decision to the credentials that its steps are given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeatable: Option<bool>,
     /// What it may do with the cache of actions. `None`: what its event may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_mode: Option<CacheMode>,
@@ -208,14 +212,6 @@ pub struct HiredSpec {
     /// The job's source is the forge's own runner, which waits for so many milliseconds for something to
     /// do. None: the job's steps are the forge's, and its source is there.
     pub idle_ms: Option<u64>,
-}
-
-impl JobSpec {
-    /// Whether it may ask for identity tokens, as far as its pipeline goes.
-    pub fn has_identity(&self) -> bool {
-        let level = self.permissions.as_ref().and_then(|all| all.get(ID_TOKEN));
-        level.is_some_and(|level| level == Level::Write.as_str())
-    }
 }
 
 /// The environment that a job deploys to.

@@ -5,6 +5,7 @@
 //! [`plan`] says, from the results so far, which jobs to create next;
 //! [`expression`] is the `${{ }}` language, which the agent uses as well.
 
+pub mod credentials;
 mod diagnostic;
 pub mod event;
 pub mod expression;

@@ -184,6 +184,8 @@ pub struct Job {
     pub deadline_ms: Option<u64>,
     /// How often the job is tried again after a failure of its own.
     pub retries: Option<u32>,
+    /// Whether the job is declared safe, or unsafe, to run again after its agent is lost.
+    pub repeatable: Option<bool>,
     /// Of another pipeline's jobs. Then it has no steps of its own.
     pub call: Option<Call>,
     pub environment: Option<Environment>,

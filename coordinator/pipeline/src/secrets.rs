@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use crate::credentials::TOKEN;
 use crate::expression::{Contexts, Nothing, Value, interpolate};
 use crate::job::JobSpec;
 
 /// What every job gets, called or not, without naming it: agents ask for these themselves.
-const UNNAMED: [&str; 3] = ["GITHUB_TOKEN", "ACTIONS_RUNNER_DEBUG", "ACTIONS_STEP_DEBUG"];
+const UNNAMED: [&str; 3] = [TOKEN, "ACTIONS_RUNNER_DEBUG", "ACTIONS_STEP_DEBUG"];
 
-fn is_unnamed(name: &str) -> bool {
+pub(crate) fn is_unnamed(name: &str) -> bool {
     UNNAMED.iter().any(|unnamed| name.eq_ignore_ascii_case(unnamed))
 }
 
@@ -30,6 +31,7 @@ impl JobSpec {
         run: &BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>, String> {
         let mut visible = run.clone();
+        visible.retain(|name, _| !self.is_denied(name));
         for scope in &self.secrets {
             let mut contexts = Contexts::from_json(&self.contexts);
             for (name, value) in scope.contexts.as_object().into_iter().flatten() {

@@ -181,6 +181,19 @@ impl Agents for AgentsService {
         Ok(Response::new(v1::ReleaseLeaseResponse {}))
     }
 
+    #[tracing::instrument(name = "lease.begin_side_effects", skip_all)]
+    async fn begin_side_effects(
+        &self,
+        request: Request<v1::BeginSideEffectsRequest>,
+    ) -> Answer<v1::BeginSideEffectsResponse> {
+        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+        let effects = self.replica.propose(Proposal::BeginSideEffects { lease }).await?;
+        if effects.iter().any(|it| matches!(it, Effect::Revoke { .. })) {
+            return Err(lease_stale());
+        }
+        Ok(Response::new(v1::BeginSideEffectsResponse {}))
+    }
+
     async fn watch_leader(
         &self,
         _: Request<v1::WatchLeaderRequest>,

@@ -197,6 +197,7 @@ impl Projects for ProjectsService {
                     ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
                 },
                 trusted_only: value.definition.trusted_only,
+                repeatable: value.definition.repeatable,
                 by: value.by.to_string(),
                 at_ms: value.at.as_ms(),
                 lost: kind == ValueKind::Secret && is_lost(&value.definition.bytes),
@@ -241,8 +242,22 @@ impl Projects for ProjectsService {
         // Who replaces a value does not open it to more runs by forgetting an option.
         let was_trusted_only = before.is_some_and(|(_, it)| it.definition.trusted_only);
         let trusted_only = request.trusted_only.unwrap_or(was_trusted_only);
+        // A new value may have more rights than the old one, so this flag is not inherited.
+        let repeatable = request.repeatable;
+        if repeatable && (kind != ValueKind::Secret || name != own) {
+            return Err(Status::invalid_argument(
+                "only a project's secrets can be declared repeatable: deployment jobs are retried \
+                 automatically only if they use `steading/rollout`",
+            ));
+        }
+        if repeatable && state.feature_level() < steading_core::LEVEL_FOURTEENTH {
+            return Err(Status::failed_precondition(
+                "the farm does not support repeatable secrets yet: upgrade all coordinators, then \
+                 run `stead cluster commit-upgrade`",
+            ));
+        }
         let value = request.value.map(|text| self.value(&permit, kind, &name, text, trusted_only));
-        let value = value.transpose()?;
+        let value = value.transpose()?.map(|value| NewValue { repeatable, ..value });
         tracing::info!(%caller, project = %of, ?kind, name, removed = value.is_none(), "value.set");
         self.replica
             .propose(Proposal::SetValue { project, kind, name, value, by: permit.principal()? })
@@ -296,7 +311,7 @@ impl ProjectsService {
                 sealed.map_err(internal)?
             }
         };
-        Ok(NewValue { bytes, trusted_only })
+        Ok(NewValue { bytes, trusted_only, repeatable: false })
     }
 }
 

@@ -68,6 +68,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Agents/Session", AGENTS),
     ("/steading.v1.Agents/CompleteAttempt", AGENTS),
     ("/steading.v1.Agents/ReleaseLease", AGENTS),
+    ("/steading.v1.Agents/BeginSideEffects", AGENTS),
     ("/steading.v1.Agents/ClaimAction", AGENTS),
     ("/steading.v1.Agents/ResolveClaim", AGENTS),
     ("/steading.v1.Agents/RecordArtifact", AGENTS),

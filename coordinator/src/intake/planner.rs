@@ -346,6 +346,10 @@ pub(super) fn plan(
         if let (Some(digest), Some(bytes)) = (digest, spec) {
             documents.know_spec(digest, bytes);
         }
+        if let (Some(credentials), Deploying::Asks(parsed)) = (&mut job.credentials, deploys) {
+            // Placement sees only the project's secrets. The submission's are encrypted.
+            credentials.always |= !parsed.submission.secrets.is_empty();
+        }
         let deploy = match (job.deploys.take(), deploys) {
             (Some(it), Deploying::Asks(parsed)) => Some(parsed.submission.deploy(it, is_alone)),
             _ => None,

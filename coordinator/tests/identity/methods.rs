@@ -28,6 +28,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Events", "coordinator", &["Deliver"]),
         ("Visits", "client admin", &["Invite"]),
         ("Visits", "coordinator", &["EndVisit"]),
+        ("Agents", "agent admin", &["BeginSideEffects"]),
         ("Agents", "agent admin", &["Register", "Session", "CompleteAttempt", "ReleaseLease"]),
         ("Agents", "agent admin", &["ClaimAction", "ResolveClaim", "RecordArtifact", "PinAction"]),
         ("Agents", "agent admin", &["ListRunArtifacts", "AppendLog", "WatchLeader", "HandBack"]),
@@ -145,6 +146,7 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
             conclusion: v1::Conclusion::Success.into(),
             ..Default::default()
         }),
+        begin_side_effects(v1::BeginSideEffectsRequest { lease }),
         release_lease(v1::ReleaseLeaseRequest { lease, ..Default::default() }),
         claim_action(v1::ClaimActionRequest {
             lease,

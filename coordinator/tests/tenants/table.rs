@@ -64,6 +64,7 @@ const TABLE: &str = "
     Costs/GetCost                    ok      ok      ok      -
     Agents/CompleteAttempt           -       -       -       stale
     Agents/ReleaseLease              -       -       -       stale
+    Agents/BeginSideEffects          -       -       -       stale
     Agents/ClaimAction               -       -       -       stale
     Agents/ResolveClaim              -       -       -       stale
     Agents/RecordArtifact            -       -       -       stale
@@ -346,6 +347,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "RecordPhase" => v1::RecordPhaseRequest { lease },
         "GetCost" => v1::GetCostRequest {},
         "CompleteAttempt" => v1::CompleteAttemptRequest { lease, conclusion },
+        "BeginSideEffects" => v1::BeginSideEffectsRequest { lease },
         "ReleaseLease" => v1::ReleaseLeaseRequest { lease },
         "ClaimAction" => v1::ClaimActionRequest { lease, action_digest },
         "ResolveClaim" => v1::ResolveClaimRequest { lease, action_digest },

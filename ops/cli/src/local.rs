@@ -112,7 +112,7 @@ impl AgentOptions {
             images: self.images,
             properties: Default::default(),
             preemption: Default::default(),
-            leave_window_ms: steading_agent::LEAVE_WINDOW_MS_DEFAULT,
+            leave_window_ms: Some(steading_agent::LEAVE_WINDOW_MS_DEFAULT),
             actions: self.actions,
             health,
             program: program()?,

@@ -180,6 +180,7 @@ fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJo
         deploy: None,
         outlives_cancel: false,
         goes_back: false,
+        credentials: None,
         concurrency: key.concurrency.clone(),
     }
 }

@@ -79,7 +79,7 @@ impl World {
                 project: project.key(),
                 kind: ValueKind::Secret,
                 name: "TOKEN".to_owned(),
-                value: Some(NewValue { bytes: vec![7], trusted_only: false }),
+                value: Some(NewValue { bytes: vec![7], trusted_only: false, repeatable: false }),
                 by: steading_model::Principal::farm(),
             },
         };

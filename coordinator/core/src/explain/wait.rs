@@ -83,6 +83,8 @@ pub enum Wait {
     Elsewhere {
         agents: Vec<String>,
     },
+    /// The job may have side effects, so it waits briefly for an agent that cannot be preempted.
+    OnDemand,
     /// All agents that would do are full.
     Full {
         agents: usize,
@@ -116,6 +118,7 @@ impl Wait {
             | Self::NotTaking { .. }
             | Self::Declined { .. }
             | Self::Elsewhere { .. }
+            | Self::OnDemand
             | Self::Full { .. }
             | Self::Turn { .. } => false,
         }
@@ -183,6 +186,7 @@ impl Wait {
                 | Self::NotTaking { .. }
                 | Self::Declined { .. }
                 | Self::Elsewhere { .. }
+                | Self::OnDemand
         );
         out_of_reach || self.is_hopeless()
     }
@@ -251,6 +255,8 @@ impl fmt::Display for Wait {
                 "earlier attempts were lost on {}, so the job needs a different agent",
                 agents.join(", ")
             ),
+            Self::OnDemand => f.write_str(
+"the job may have side effects, so it prefers an on-demand agent to a spot agent"),
             Self::Full { agents, ahead, next } => {
                 match agents {
                     1 => f.write_str("the only matching agent is busy")?,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_model::{AgentId, Incarnation, Provisioning, Resources};
 
 use super::lacks::lacks;
-use super::{Lost, Pass, kind, wish};
+use super::{Lost, Pass, kind, on_demand, wish};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
@@ -55,6 +55,12 @@ impl<'a> Pass<'a> {
         Lost::of(self.state, job, self.now, self.connected)
     }
 
+    /// Whether the job leaves free spot agents unused for now. A job that fits nowhere does not.
+    pub(super) fn waits_for_on_demand(&self, job: &Job, lane: &Lane) -> bool {
+        !self.full.contains(&(kind(lane), lane.resources))
+            && on_demand::is_awaited(self.state, job, self.now, self.connected)
+    }
+
     /// Whether an agent with these labels lacks no more for the lane's jobs than any other.
     pub(super) fn is_equipped(&self, lane: &Lane, labels: &[String]) -> bool {
         self.least_lacked.get(lane).is_none_or(|least| lacks(&lane.labels, labels) <= *least)
@@ -66,7 +72,7 @@ impl<'a> Pass<'a> {
         if self.full.contains(&(kind(lane), needs)) {
             return None;
         }
-        let (wish, lost) = (wish(job, self.now), self.lost(job));
+        let (wish, lost) = (wish(self.state, job, self.now), self.lost(job));
         let mut best = None;
         for &at in self.admitted(lane).iter() {
             let class = &self.classes[at];
@@ -90,6 +96,8 @@ impl<'a> Pass<'a> {
         if best.is_none() {
             self.full.insert((kind(lane), needs));
         }
-        best.filter(|(is_new, ..)| *is_new || !lost.waits).map(|(.., free, at)| (at, free))
+        let (.., free, at) = best.filter(|(is_new, ..)| *is_new || !lost.waits)?;
+        let is_spot = self.classes[at].provisioning == Provisioning::Spot;
+        (!is_spot || !self.waits_for_on_demand(job, lane)).then_some((at, free))
     }
 }

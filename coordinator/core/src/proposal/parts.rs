@@ -131,12 +131,14 @@ pub struct NewJob {
     pub outlives_cancel: bool,
     /// It is of the run of a rollback, which keeps its place in line. Likewise.
     pub goes_back: bool,
+    /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
+    pub credentials: Option<Arc<crate::side_effects::Credentials>>,
 }
 
 record! { NewJob {
     key, leg, name, spec, labels, resources, needed, fail_fast, max_parallel,
     continue_on_error, decided, priority, spot, deadline_ms, user_retries, concurrency, deploy,
-    outlives_cancel, goes_back,
+    outlives_cancel, goes_back; credentials,
 } }
 
 impl NewJob {
@@ -162,6 +164,7 @@ impl NewJob {
             deploy: None,
             outlives_cancel: false,
             goes_back: false,
+            credentials: None,
         }
     }
 }

@@ -55,6 +55,7 @@ pub(super) fn proposal(
             value: (!options.flag("remove")).then(|| NewValue {
                 bytes: vec![7; options.number("bytes", 1) as usize],
                 trusted_only: options.flag("trusted-only"),
+                repeatable: options.flag("repeatable"),
             }),
             by,
         },

@@ -219,6 +219,7 @@ impl Dice {
             deploy: None,
             outlives_cancel: false,
             goes_back: false,
+            credentials: None,
             concurrency: self.concurrency(),
         }
     }

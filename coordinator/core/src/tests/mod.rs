@@ -31,6 +31,7 @@ mod rollouts;
 mod room;
 mod runs;
 mod shares;
+mod side_effects;
 mod stored;
 mod turns;
 mod usage;

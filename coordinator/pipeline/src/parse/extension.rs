@@ -17,7 +17,7 @@ use crate::pipeline::Pipeline;
 use crate::uses::is_yaml;
 
 /// What a pipeline may say for its jobs, and each job for itself.
-const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry"];
+const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry", "repeatable"];
 
 /// Recognised elsewhere, but not here.
 const STEP_KEYS: &[&str] = &["cache", "mounts"];
@@ -77,11 +77,12 @@ fn apply_pipeline_fields(
         }
     }
     let (spot, deadline_ms) = (spot(reader, fields), deadline_ms(reader, fields));
-    let retries = retries(reader, fields);
+    let (retries, repeatable) = (retries(reader, fields), repeatable(reader, fields));
     for ParsedJob { job, .. } in jobs {
         job.spot = job.spot.or(spot);
         job.deadline_ms = job.deadline_ms.or(deadline_ms);
         job.retries = job.retries_or(retries);
+        job.repeatable = job.repeatable.or(repeatable);
     }
 }
 
@@ -103,6 +104,14 @@ fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut Pars
     job.job.spot = spot(reader, fields).or(job.job.spot);
     job.job.deadline_ms = deadline_ms(reader, fields).or(job.job.deadline_ms);
     job.job.retries = retries(reader, fields).or(job.job.retries);
+    job.job.repeatable = repeatable(reader, fields).or(job.job.repeatable);
+    if let Some(node) = fields.get("repeatable").filter(|_| job.job.environment.is_some()) {
+        reader.error_with(
+            node.place,
+            "`repeatable` does not apply to a job with an `environment`",
+            "a deployment is retried automatically only if it uses `steading/rollout`",
+        );
+    }
     if let Some(node) = fields.get("release") {
         job.job.release = reader.full_text(node, "`release`", allowed::JOB);
         if job.job.environment.is_none() {
@@ -144,6 +153,10 @@ fn retries(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u32> {
         reader.error(node.place, format!("`retry` must be an integer from 0 to {RETRIES_MAX}"));
     }
     retries
+}
+
+fn repeatable(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<bool> {
+    reader.literal_bool(fields.get("repeatable")?, "`repeatable`")
 }
 
 /// Applies `x-steading` of a step.

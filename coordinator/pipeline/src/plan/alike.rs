@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::planner::{Planner, verbatim};
 use crate::StoredSpec;
-use crate::expression::{Members, Value};
+use crate::credentials::SecretNames;
+use crate::expression::Value;
 use crate::job::{EnvLayer, JobSpec, SecretScope, Text};
 use crate::pipeline::Job;
 use crate::stored::Shared;
@@ -15,6 +16,8 @@ pub(super) struct Alike {
     members: Vec<(String, Shared)>,
     env_layers: usize,
     reads_secrets: Option<BTreeSet<String>>,
+    /// The secrets that reach a step which can have side effects.
+    pub(super) secrets_given: SecretNames,
 }
 
 impl Alike {
@@ -68,13 +71,15 @@ impl<'a> Planner<'a> {
         if let Some(locked) = &self.pipeline.locked {
             members.push(("/locked".to_owned(), ledger.share(locked, legs)?));
         }
-        let reads_secrets = self.reads_secrets(job).map_err(|error| error.to_string())?;
-        Ok(Alike { members, env_layers, reads_secrets })
+        let reads_secrets = self.reads_secrets(job);
+        let steps = Vec::from_iter(job.steps.iter().filter(|step| step.can_have_side_effects()));
+        let container = job.container.as_ref().map(|it| &it.spec.env);
+        let secrets_given = SecretNames::read_by(&(&self.pipeline.env, &job.env, container, steps));
+        Ok(Alike { members, env_layers, reads_secrets, secrets_given })
     }
 
     /// The secrets that the job names, in lower case; `None` where nobody can tell.
-    fn reads_secrets(&self, job: &Job) -> serde_json::Result<Option<BTreeSet<String>>> {
-        let mut members = Members::default();
+    fn reads_secrets(&self, job: &Job) -> Option<BTreeSet<String>> {
         let url = job.environment.as_ref().and_then(|environment| environment.url.as_ref());
         let defaults = [&job.defaults, &self.pipeline.defaults];
         let defaults = defaults.map(|defaults| (&defaults.shell, &defaults.working_directory));
@@ -84,26 +89,9 @@ impl<'a> Planner<'a> {
             job.container.iter().chain(services).map(|one| &one.spec).collect();
         let texts =
             (&self.pipeline.env, &job.env, containers, &job.steps, &job.outputs, url, defaults);
-        // Most jobs do not say the word, and their texts need not be taken apart.
-        if serde_json::to_string(&texts)?.to_ascii_lowercase().contains("secrets") {
-            read_texts(&serde_json::to_value(texts)?, &mut members);
-        }
+        let mut names = SecretNames::read_by(&texts).names?;
         let caches = job.steps.iter().filter_map(|step| step.cache.as_ref());
-        let declared = caches.flat_map(|cache| &cache.secrets).map(|name| name.to_lowercase());
-        members.named.extend(declared);
-        Ok((!members.all).then_some(members.named))
-    }
-}
-
-fn read_texts(value: &serde_json::Value, members: &mut Members) {
-    match value {
-        serde_json::Value::String(text) => members.read(text, false, "secrets"),
-        serde_json::Value::Array(items) => {
-            items.iter().for_each(|item| read_texts(item, members));
-        }
-        serde_json::Value::Object(entries) => {
-            entries.values().for_each(|value| read_texts(value, members));
-        }
-        _ => (),
+        names.extend(caches.flat_map(|cache| &cache.secrets).map(|name| name.to_lowercase()));
+        Some(names)
     }
 }

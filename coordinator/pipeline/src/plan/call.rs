@@ -259,6 +259,7 @@ impl<'a> Planner<'a> {
                 spot: job.spot.or(self.within.spot),
                 deadline_ms: job.deadline_ms.or(self.within.deadline_ms),
                 retries: job.retries.or(self.within.retries),
+                repeatable: job.repeatable.or(self.within.repeatable),
             };
             // Each may be long, and there is one of them for each leg.
             self.ledger.add_bytes(within.names.len())?;

@@ -184,12 +184,14 @@ impl<'a> Planner<'a> {
                 let levels = permissions.iter();
                 levels.map(|(scope, level)| (scope.to_owned(), level.as_str().to_owned())).collect()
             }),
+            repeatable: job.repeatable.or(self.within.repeatable),
             cache_mode: self.cache_mode(job),
             ..JobSpec::default()
         };
         if spec.container.is_some() || !spec.services.is_empty() {
             labels.push(CONTAINERS_LABEL.to_owned());
         }
+        let credentials = spec.credentials(&alike.secrets_given, !self.within.secrets.is_empty());
         let verdict = Verdict::Run(alike.write(spec)?);
         if alike.has_parts() {
             labels.push(PARTS_LABEL.to_owned());
@@ -198,6 +200,7 @@ impl<'a> Planner<'a> {
             name,
             labels,
             continue_on_error,
+            credentials,
             concurrency,
             ..self.decided(job, verdict)
         };

@@ -150,6 +150,8 @@ pub struct PlannedJob {
     pub deadline_ms: u64,
     /// How often it is tried again after a failure of its own.
     pub retries: u32,
+    /// `None` if the job cannot have side effects.
+    pub credentials: Option<crate::credentials::Credentials>,
     pub concurrency: Option<Group>,
     pub deploys: Option<Deploys>,
     /// Its `if` holds in a cancelled run, too.

@@ -63,6 +63,7 @@ pub(super) struct Within {
     pub(super) spot: Option<Spot>,
     pub(super) deadline_ms: Option<u64>,
     pub(super) retries: Option<u32>,
+    pub(super) repeatable: Option<bool>,
 }
 
 /// Why a pipeline does not start its ordinary jobs.
@@ -151,6 +152,7 @@ impl<'a> Planner<'a> {
             spot: job.spot.or(within.spot),
             deadline_ms: job.deadline_ms.or(within.deadline_ms).unwrap_or(0),
             retries: job.retries_or(within.retries).unwrap_or(0),
+            credentials: None,
             concurrency: None,
             deploys: None,
             outlives_cancel: false,

@@ -1,7 +1,9 @@
 //! From what the planner made to what the state takes.
 
 use bytes::Bytes;
-use steading_core::{Concurrency, NewJob, Outcome};
+use std::sync::Arc;
+
+use steading_core::{Concurrency, Credentials, NewJob, Outcome};
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
     GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX,
@@ -25,6 +27,9 @@ pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
         | Verdict::Lock => None,
     }
 }
+
+/// The most bytes of secret names that a job's row holds.
+const SECRET_NAMES_BYTES_MAX: usize = 256;
 
 /// A job whose row would be too large fails by itself, and not the whole plan.
 pub(super) fn fitting(mut job: NewJob) -> NewJob {
@@ -73,7 +78,16 @@ pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
         deploy: None,
         outlives_cancel: job.outlives_cancel,
         goes_back: false,
+        credentials: job.credentials.map(credentials),
     }
+}
+
+/// A job that reads too many secrets to list them in its row is assumed to have side effects.
+fn credentials(planned: steading_pipeline::credentials::Credentials) -> Arc<Credentials> {
+    let bytes: usize = planned.secrets.iter().map(|name| name.len() + 1).sum();
+    let always = planned.always || bytes > SECRET_NAMES_BYTES_MAX;
+    let secrets = if always { Vec::new() } else { Vec::from_iter(planned.secrets) };
+    Arc::new(Credentials { always, secrets })
 }
 
 /// Where callers leave a job too little of its own name, they lose their middle: legs differ at both ends.

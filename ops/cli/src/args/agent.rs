@@ -50,8 +50,12 @@ pub struct Agent {
     #[arg(long, value_name = "FILE")]
     pub preemption_file: Option<PathBuf>,
     /// Time that the agent has to shut down after SIGTERM or a preemption notice, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = steading_agent::LEAVE_WINDOW_MS_DEFAULT)]
-    pub leave_window_ms: u64,
+    /// [default: 15000]
+    ///
+    /// Without this option, an on-demand agent that receives SIGTERM also lets deployments and other
+    /// jobs that cannot be repeated run to their end.
+    #[arg(long, value_name = "MS")]
+    pub leave_window_ms: Option<u64>,
     /// Number of jobs to run concurrently [default: one per CPU core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,

@@ -249,6 +249,7 @@ pub enum SecretVerb {
     /// One trailing newline is removed from a value on stdin.
     #[command(after_help = examples![
         "stead secret set NPM_TOKEN --project web < token.txt",
+        "stead secret set REGISTRY_READ_TOKEN --project web --repeatable < token.txt",
         "stead secret set DEPLOY_KEY --project web --trusted-only --from-file key.pem",
     ])]
     Set {
@@ -261,6 +262,10 @@ pub enum SecretVerb {
         /// restriction stays when you change the value, until you pass `--trusted-only=false`
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         trusted_only: Option<bool>,
+        /// Declare that steps which use this secret are safe to repeat, as with a read-only token,
+        /// so that their jobs are retried after losing an agent; pass it each time you set the value
+        #[arg(long)]
+        repeatable: bool,
     },
     /// Remove a secret
     #[command(after_help = examples!["stead secret remove NPM_TOKEN --project web"])]

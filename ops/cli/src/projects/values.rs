@@ -35,6 +35,7 @@ const SHOWN_MAX: usize = 30;
 /// [`Failure`] where no farm is named, it refuses, or the value cannot be read.
 pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
     let kind = ValueKind::Secret;
+    let repeatable = matches!(verb, SecretVerb::Set { repeatable: true, .. });
     let (name, value, trusted_only) = match verb {
         SecretVerb::List => return list(&of, kind, environment).await.map(|()| Ended::Success),
         SecretVerb::Remove { name } => (name, None, None),
@@ -45,16 +46,17 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
                  hint: pass only the name, and provide the value on stdin or with --from-file",
             ));
         }
-        SecretVerb::Set { name, from_file: Some(file), trusted_only } => {
+        SecretVerb::Set { name, from_file: Some(file), trusted_only, .. } => {
             (name, Some(of_file(&file)?), trusted_only)
         }
-        SecretVerb::Set { name, from_file: None, trusted_only } => {
+        SecretVerb::Set { name, from_file: None, trusted_only, .. } => {
             let Some(value) = of_stdin(&name).await? else { return Ok(Ended::Interrupted) };
             (name, Some(value), trusted_only)
         }
     };
     let name = within(environment, name);
-    set(&of, v1::SetValueRequest { name, value, trusted_only, ..request(&of, kind) }).await?;
+    set(&of, v1::SetValueRequest { name, value, trusted_only, repeatable, ..request(&of, kind) })
+        .await?;
     Ok(Ended::Success)
 }
 
@@ -93,8 +95,11 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
             let second = if is_secret {
                 object["trusted_only"] = it.trusted_only.into();
                 object["lost"] = it.lost.into();
-                if it.lost { "none (encryption key lost)" } else { runs(it.trusted_only) }
-                    .to_owned()
+                object["repeatable"] = it.repeatable.into();
+                match it.lost {
+                    true => "none (encryption key lost)".to_owned(),
+                    false => runs(it.trusted_only, it.repeatable),
+                }
             } else {
                 object["value"] = it.value.as_str().into();
                 let more = it.value.chars().nth(SHOWN_MAX).map(|_| '…');
@@ -155,7 +160,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
             return out::line(json!({ "project": project, "name": name, "done": done }));
         }
         let whose = if is_new_secret {
-            format!("; available to {}", runs(trusted_only))
+            format!("; available to {}", runs(trusted_only, request.repeatable))
         } else {
             String::new()
         };
@@ -237,8 +242,9 @@ const fn noun(kind: ValueKind) -> &'static str {
     }
 }
 
-const fn runs(trusted_only: bool) -> &'static str {
-    if trusted_only { "trusted runs" } else { "trusted and regular runs" }
+fn runs(trusted_only: bool, repeatable: bool) -> String {
+    let runs = if trusted_only { "trusted runs" } else { "trusted and regular runs" };
+    format!("{runs}{}", if repeatable { " (repeatable)" } else { "" })
 }
 
 /// In the largest unit of which there is one.

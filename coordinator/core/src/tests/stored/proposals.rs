@@ -75,6 +75,7 @@ const WORK: &[fn(&mut Fill) -> Proposal] = &[
         bytes: f.n(),
         overwrite: f.since(2, |f| f.flags::<1>()[0]),
     },
+    |f| Proposal::BeginSideEffects { lease: lease(f) },
     |f| Proposal::RecordStale { lease: lease(f), outcome: outcome(f) },
 ];
 
@@ -188,7 +189,11 @@ pub(super) fn project_key(f: &mut Fill) -> ProjectKey {
 
 pub(super) fn new_value(f: &mut Fill) -> NewValue {
     let [trusted_only] = f.flags();
-    NewValue { bytes: vec![f.n() as u8, f.n() as u8], trusted_only }
+    NewValue {
+        bytes: vec![f.n() as u8, f.n() as u8],
+        trusted_only,
+        repeatable: f.since(18, |_| !trusted_only),
+    }
 }
 
 fn a_request(f: &mut Fill) -> Request {
@@ -240,6 +245,9 @@ pub(super) fn new_job(f: &mut Fill) -> NewJob {
         deploy: f.since(9, |f| Some(super::promotion::deploy(f))),
         outlives_cancel: f.since(11, |_| needed),
         goes_back: f.since(11, |_| !needed),
+        credentials: f.since(18, |f| {
+            needed.then(|| crate::Credentials { always: alone, secrets: vec![f.text()] }.into())
+        }),
     }
 }
 

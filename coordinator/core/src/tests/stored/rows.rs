@@ -246,6 +246,7 @@ fn a_job(f: &mut Fill) -> Job {
         waits,
         ahead: f.since(4, Fill::small),
         run_attempt: f.since(16, |f| Some(f.small())),
+        began_side_effects: f.since(18, |f| f.flags::<1>()[0]),
     }
 }
 

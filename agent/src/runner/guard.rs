@@ -1,0 +1,109 @@
+//! Records a job's side effects with the coordinator before they can happen.
+//!
+//! A step counts as having side effects if the workflow gives it a credential (see
+//! `steading_pipeline::credentials`). The first such step starts only after the coordinator has
+//! committed the record, so a job that the coordinator retries has never started one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use steading_pipeline::credentials::{SecretNames, TOKEN, is_credential};
+use steading_pipeline::job::JobSpec;
+use steading_proto::v1;
+use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+
+use super::Signals;
+use super::end::{StepEnd, end_of};
+use super::given::Work;
+use crate::agents::Agents;
+use crate::process::Exit;
+
+/// Knows which steps of a job have side effects. The default guards no step.
+#[derive(Debug, Default)]
+pub struct Guard {
+    /// The IDs of the job's own steps that are given a secret or an identity token.
+    steps: BTreeSet<String>,
+    /// The forge token, if it may write. A step is recognized by holding this value, because an
+    /// action can take the token as the default of an input.
+    write_token: Option<String>,
+    signals: Signals,
+    /// Cancelled to return the job to the coordinator.
+    hand_back: CancellationToken,
+    recorded: OnceCell<()>,
+}
+
+impl Guard {
+    /// `repeatable` names the secrets that are declared safe to use in a repeated job.
+    pub(crate) fn new(
+        spec: &JobSpec,
+        secrets: &BTreeMap<String, String>,
+        repeatable: &[String],
+        signals: Signals,
+        hand_back: CancellationToken,
+    ) -> Self {
+        if spec.repeatable == Some(true) {
+            return Self::default();
+        }
+        let given = || secrets.iter().filter(|(_, value)| !value.is_empty());
+        let token = given().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
+        // A calling job can pass the token on under another name.
+        let is_token = |value: &String| token.is_some_and(|(_, token)| token == value);
+        let guarded = given()
+            .filter(|(name, value)| is_credential(name) && !is_token(value))
+            .filter(|(name, _)| !repeatable.contains(name));
+        let guarded = Vec::from_iter(guarded.map(|(name, _)| name));
+        let has_guarded = |read: &dyn Fn() -> SecretNames| {
+            let read = (!guarded.is_empty()).then(read);
+            read.is_some_and(|read| guarded.iter().any(|name| read.contains(name)))
+        };
+        let every_step = spec.repeatable == Some(false)
+            || spec.has_identity()
+            || has_guarded(&|| spec.secrets_of_every_step());
+        let steps = spec.steps.iter().filter(|it| every_step || has_guarded(&|| it.secrets_read()));
+        let write_token =
+            token.filter(|(name, _)| spec.declares_write_token() && !repeatable.contains(name));
+        Self {
+            steps: steps.map(|step| step.id.clone()).collect(),
+            write_token: write_token.map(|(_, value)| value.clone()),
+            signals,
+            hand_back,
+            recorded: OnceCell::new(),
+        }
+    }
+
+    async fn record(&self, agents: &Agents, lease: v1::Lease) -> Result<(), StepEnd> {
+        if self.signals.notice.is_cancelled() {
+            // The agent is shutting down and might cut the step off. Another agent can still
+            // repeat the job safely.
+            self.hand_back.cancel();
+            return std::future::pending().await;
+        }
+        self.signals.unrepeatable.cancel();
+        let request = v1::BeginSideEffectsRequest { lease: Some(lease) };
+        let call = agents
+            .call(&request, async |mut client, request| client.begin_side_effects(request).await);
+        call.await.map(drop).map_err(|status| {
+            StepEnd::lost(format!("cannot record the step's side effects: {}", status.message()))
+        })
+    }
+}
+
+/// Returns once the step may start. `texts` holds its evaluated script or inputs.
+pub(super) async fn wait_for_record<'a>(
+    work: &mut Work<'_, '_, '_>,
+    mut texts: impl Iterator<Item = &'a String>,
+) -> Result<(), StepEnd> {
+    let Work { state, host, given, cancel, .. } = work;
+    let guard = host.guard;
+    let has_token = guard.write_token.as_deref().is_some_and(|token| {
+        given.env.values().any(|it| it.contains(token)) || texts.any(|it| it.contains(token))
+    });
+    let has_credential = has_token || guard.steps.contains(state.step_id(&given.step.id));
+    if !has_credential || !given.step.can_have_side_effects() {
+        return Ok(());
+    }
+    let (agents, lease) = (&host.agents, host.lease);
+    let recorded = guard.recorded.get_or_try_init(|| guard.record(agents, lease));
+    let cancelled = || Err(end_of(Exit { cancelled: true, ..Exit::default() }, None));
+    cancel.run_until_cancelled(recorded).await.unwrap_or_else(cancelled).copied()
+}

@@ -1,0 +1,131 @@
+//! Which credentials a workflow gives to its steps.
+//!
+//! A step can change the outside world only with a credential: a secret, an identity token, or a
+//! forge token with declared write permissions. The agent uses these rules to find the first step
+//! that must not run twice. The planner uses them to keep such jobs off spot machines.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use crate::expression::Members;
+use crate::job::{JobSpec, StepKind, StepSpec};
+use crate::rights::{ID_TOKEN, Level};
+use crate::secrets::is_unnamed;
+use crate::uses::ActionReference;
+
+/// The name of the secret that `github.token` holds.
+pub const TOKEN: &str = "GITHUB_TOKEN";
+
+/// The secrets that some part of a workflow reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SecretNames {
+    /// In lower case. `None` stands for every secret, as in `toJSON(secrets)`.
+    pub names: Option<BTreeSet<String>>,
+}
+
+/// The credentials that the steps of a job may be given, as far as the planner can tell.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The job may have side effects whichever secrets exist.
+    pub always: bool,
+    /// Otherwise it may have side effects if one of these secrets exists. In lower case.
+    pub secrets: BTreeSet<String>,
+}
+
+impl SecretNames {
+    /// Finds the secrets that the expressions in any string of `texts` read.
+    pub(crate) fn read_by(texts: &impl Serialize) -> Self {
+        let mut members = Members::default();
+        // Most workflows do not contain the word, so their strings need no parsing.
+        let has_word = |json: String| json.to_ascii_lowercase().contains("secrets");
+        if serde_json::to_string(texts).is_ok_and(has_word) {
+            read_strings(&serde_json::json!(texts), &mut members);
+        }
+        Self { names: (!members.all).then_some(members.named) }
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.names.as_ref().is_none_or(|names| names.contains(&name.to_lowercase()))
+    }
+}
+
+impl StepSpec {
+    /// Whether a credential could let this step change the outside world.
+    ///
+    /// Built-in actions are written to be repeatable. A cached step is too, because a cache hit
+    /// skips it.
+    pub fn can_have_side_effects(&self) -> bool {
+        match &self.kind {
+            StepKind::Run { .. } => self.cache.is_none(),
+            StepKind::Uses { action, .. } => {
+                !matches!(action.parse(), Ok(ActionReference::Native { .. }))
+            }
+            StepKind::Wait { .. } | StepKind::Cancel { .. } => false,
+        }
+    }
+
+    /// The secrets that the step's own script, inputs and `env` read.
+    pub fn secrets_read(&self) -> SecretNames {
+        SecretNames::read_by(&(&self.kind, &self.env))
+    }
+}
+
+impl JobSpec {
+    /// The secrets that every step of the job receives, through an `env` or `defaults`.
+    pub fn secrets_of_every_step(&self) -> SecretNames {
+        let container = self.container.as_ref().map(|it| (&it.env, &it.options));
+        let defaults = (&self.default_shell, &self.default_working_directory);
+        SecretNames::read_by(&(&self.env, container, defaults))
+    }
+
+    /// Whether the job's `permissions` let it request identity tokens.
+    pub fn has_identity(&self) -> bool {
+        self.writable_scopes().any(|scope| scope == ID_TOKEN)
+    }
+
+    /// Whether the job's `permissions` declare that its forge token may write.
+    pub fn declares_write_token(&self) -> bool {
+        self.writable_scopes().any(|scope| scope != ID_TOKEN)
+    }
+
+    /// Whether the job must not receive this secret, because it is the forge token and the job has
+    /// `permissions: {}`. The forge of a runner bridge limits its tokens itself.
+    pub fn is_denied(&self, secret: &str) -> bool {
+        secret.eq_ignore_ascii_case(TOKEN)
+            && self.hired.is_none()
+            && self.permissions.as_ref().is_some_and(|scopes| scopes.is_empty())
+    }
+
+    /// Estimates the job's credentials before its steps are evaluated. `read` holds the secrets
+    /// that its steps read, and `renamed` is set if a calling job chooses their values.
+    pub(crate) fn credentials(&self, read: &SecretNames, renamed: bool) -> Option<Credentials> {
+        let secrets = read.names.iter().flatten().filter(|name| !is_unnamed(name));
+        let mut secrets = BTreeSet::from_iter(secrets.cloned());
+        let is_unknown = read.names.is_none() || renamed && !secrets.is_empty();
+        let always = self.repeatable == Some(false) || self.has_identity() || is_unknown;
+        secrets.extend(self.declares_write_token().then(|| TOKEN.to_lowercase()));
+        (self.repeatable != Some(true) && (always || !secrets.is_empty()))
+            .then_some(Credentials { always, secrets })
+    }
+
+    fn writable_scopes(&self) -> impl Iterator<Item = &str> {
+        let scopes = self.permissions.iter().flatten();
+        scopes.filter(|(_, level)| *level == Level::Write.as_str()).map(|(scope, _)| scope.as_str())
+    }
+}
+
+/// Whether a secret of this name is a credential in itself. The forge token is one only with
+/// declared write permissions, and the debug switches never are.
+pub fn is_credential(secret: &str) -> bool {
+    !is_unnamed(secret)
+}
+
+fn read_strings(value: &serde_json::Value, members: &mut Members) {
+    match value {
+        serde_json::Value::String(text) => members.read(text, false, "secrets"),
+        serde_json::Value::Array(items) => items.iter().for_each(|it| read_strings(it, members)),
+        serde_json::Value::Object(map) => map.values().for_each(|it| read_strings(it, members)),
+        _ => (),
+    }
+}
