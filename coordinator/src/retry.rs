@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_core::{Job, Run, State};
+use steading_core::{Job, LEVEL_FOURTEENTH, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
-use steading_pipeline::Queued;
+use steading_pipeline::{Queued, Replaced};
 
 /// Which keys a retry of the run plans again: those that depend, directly or not, on one
 /// that is tried again, and what was skipped because the run was cancelled. `pipeline`: every
@@ -110,6 +110,20 @@ pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
         all.runs |= job.definition.spec.size > 0;
     }
     keys.into_values().collect()
+}
+
+/// The jobs that a retry removed and that have no successor yet, sorted by key. Empty below feature
+/// level 14, where a job that does not start cannot inherit attempts by name.
+pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<Replaced<'a>> {
+    if state.feature_level() < LEVEL_FOURTEENTH {
+        return Vec::new();
+    }
+    let jobs = state.jobs_set_aside(run.id).map(|(key, name, last)| Replaced {
+        key,
+        name: name.filter(|_| last.is_some()),
+        has_failed: last.is_none_or(|it| !it.has_succeeded()),
+    });
+    jobs.collect()
 }
 
 /// The keys of jobs that may stay, and of which the next plan could not tell their calls in which attempt they were made.

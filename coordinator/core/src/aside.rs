@@ -1,20 +1,25 @@
-//! The attempts of jobs that a retry plans anew, until their successors have them.
+//! Holds the attempts of jobs that a retry plans again, until their successors inherit them.
 //!
-//! 1. A retry forgets such a job. If an agent ever had it, its attempts are set aside, under its run, key and name.
-//! 2. The next job of that run, key and name goes on counting from there; one that is skipped has any name, if there is
-//!    but one. It has an id of its own: to artifacts,
-//!    releases and rollouts it is another job, and no late word of the old one reaches it.
-//! 3. What nobody takes goes with the run, or when a later retry sets jobs of that key aside: a leg that its matrix has no
-//!    more, or a job of another name.
+//! 1. A retry removes such a job, and sets its attempts aside under its run, key and name. From
+//!    feature level 14, a job that failed without an attempt leaves a row without attempts, so that
+//!    the planner knows of the failure.
+//! 2. The next job with that run, key and name inherits the attempts and continues their count. The
+//!    name of a job that does not start need not match if the key has only one row. The successor
+//!    has a new ID, so artifacts, releases, rollouts and late results treat it as a different job.
+//! 3. A row without a successor, such as a combination that the matrix no longer has, is removed
+//!    with the run or when a later retry sets aside jobs with the same key.
 //!
-//! A retry that is cancelled before it has planned them loses nothing, for the next one finds them here.
+//! A retry that is cancelled before it has planned the jobs loses nothing, because the next retry
+//! finds the rows here.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_model::{JobId, RunId};
+use steading_model::{Conclusion, JobId, RunId};
 
+use crate::level::LEVEL_FOURTEENTH;
 use crate::proposal::NewJob;
-use crate::rows::{AsideKey, EndedAttempt, SetAside};
+use crate::rows::{AsideKey, EndedAttempt, Job, SetAside};
 use crate::state::{State, Turn};
 
 impl State {
@@ -23,9 +28,21 @@ impl State {
         self.aside_of(run, None).flat_map(|(_, row)| row.attempts.values())
     }
 
-    /// Before these jobs of the run are forgotten.
+    /// The key, name and last attempt of each job that is set aside, sorted by key. A job without
+    /// an attempt failed or was cancelled before it started.
+    pub fn jobs_set_aside(
+        &self,
+        run: RunId,
+    ) -> impl Iterator<Item = (&str, Option<&str>, Option<&EndedAttempt>)> {
+        self.aside_of(run, None)
+            .map(|(key, row)| (&*key.1, row.name.as_deref(), row.attempts.values().next_back()))
+    }
+
+    /// Sets aside the attempts of these jobs, which are about to be removed.
     pub(crate) fn set_aside(&mut self, turn: &Turn, run: RunId, jobs: &[JobId]) {
-        let tried = jobs.iter().filter_map(|id| self.job(*id)).filter(|job| job.attempts > 0);
+        let is_current = self.is_at(LEVEL_FOURTEENTH);
+        let is_kept = |job: &&Job| job.attempts > 0 || is_current && failed_to_start(job);
+        let tried = jobs.iter().filter_map(|id| self.job(*id)).filter(is_kept);
         let tried = Vec::from_iter(tried.map(|job| (job.id, Arc::clone(&job.definition))));
         for (_, definition) in &tried {
             self.forget_aside(run, Some(&definition.key));
@@ -33,10 +50,11 @@ impl State {
         for (id, definition) in tried {
             self.remember_last_attempt(turn, id);
             let attempts = self.earlier_attempts(id).map(|(number, row)| (number, row.clone()));
-            let row = SetAside {
-                name: name_of(&definition).map(str::to_owned),
-                attempts: attempts.collect(),
-            };
+            let attempts: BTreeMap<_, _> = attempts.collect();
+            // A job that did not start has the name of the job whose attempts it inherited.
+            let inherited = (is_current && !attempts.is_empty()).then_some(&*definition.name);
+            let name = name_of(&definition).or(inherited).map(str::to_owned);
+            let row = SetAside { name, attempts };
             self.aside.put(&(run, definition.key.clone(), id), row);
         }
     }
@@ -45,7 +63,10 @@ impl State {
     pub(crate) fn take_attempts_over(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
         let (all, name) = (|| self.aside_of(run, Some(&job.key)), name_of(job));
         // Legs of one name come in the order in which they came before.
-        let named = all().find(|(_, row)| row.name.as_deref() == name);
+        let with_name = |name| all().find(|(_, row)| row.name.as_deref() == name);
+        let named = with_name(Some(&*job.name))
+            .filter(|_| self.is_at(LEVEL_FOURTEENTH))
+            .or_else(|| with_name(name));
         let only = || {
             all().next().filter(|(_, row)| {
                 all().nth(1).is_none() && job.leg == 0 && (name.is_none() || row.name.is_none())
@@ -81,4 +102,13 @@ impl State {
 /// None of one that was not to run: its name may have expressions that nobody has worked out.
 fn name_of(job: &NewJob) -> Option<&str> {
     (job.spec.size > 0).then_some(&job.name)
+}
+
+/// Whether the job failed, or was cancelled while it was waiting to start.
+fn failed_to_start(job: &Job) -> bool {
+    job.outcome().is_some_and(|it| match it.conclusion {
+        Conclusion::Failure => true,
+        Conclusion::Cancelled => job.definition.spec.size > 0,
+        Conclusion::Success | Conclusion::Skipped => false,
+    })
 }

@@ -21,7 +21,7 @@ impl Submission {
     /// `opens`: on a person's own machine.
     pub(super) fn deploy(
         &self,
-        Deploys { environment, release, rolls_out, one_way, is_beside }: Deploys,
+        Deploys { environment, release, rolls_out, one_way, deployment }: Deploys,
         opens: bool,
     ) -> Arc<NewDeploy> {
         // The workflow's other jobs ask as any do.
@@ -41,7 +41,7 @@ impl Submission {
             opens,
             order,
             given: self.given(),
-            is_beside,
+            is_beside: deployment == Some(false),
         })
     }
 

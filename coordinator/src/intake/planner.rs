@@ -251,11 +251,13 @@ fn plan_run(
         let skipped = skipped.map(|it| &*it.message);
         Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
     }));
+    let replaced = crate::retry::replaced(state, run);
     let retried_by = run.retried_by.as_ref().map(|it| state.actor_of(it));
     let submission = steading_pipeline::Submission {
         run: Some(RunName {
             queued: &queued,
             fates: &fates,
+            replaced: &replaced,
             retried_by,
             ..RunName::new(&id, run.retries + 1)
         }),

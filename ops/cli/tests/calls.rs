@@ -123,6 +123,32 @@ fn a_retry_decides_anew_what_asks_for_the_attempt() {
 }
 
 #[test]
+fn a_matrix_or_call_that_a_retry_skips_keeps_its_earlier_logs() {
+    let place = Place::empty();
+    let job = |more: &str, run: &str| {
+        format!("{{runs-on: ubuntu-latest, {more}, steps: [run: '{run}']}}")
+    };
+    let called = job("name: inner", "echo from the call");
+    place
+        .write("src/.github/workflows/p.yml", format!("on: workflow_call\njobs: {{it: {called}}}"));
+    let alert = "needs: flaky, if: failure()";
+    let flaky = job("name: flaky", "test $GITHUB_RUN_ATTEMPT = 2");
+    let legs = job(
+        &format!("{alert}, strategy: {{matrix: {{n: [1, 2]}}}}"),
+        "echo from leg ${{ matrix.n }}",
+    );
+    let call = format!("{{{alert}, uses: ./.github/workflows/p.yml}}");
+    place.write(
+        "src/ci.yml",
+        format!("on: push\njobs: {{flaky: {flaky}, legs: {legs}, call: {call}}}"),
+    );
+    place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
+    retry(&place).ended(0);
+    let logs = place.run(&["logs", "run-1", "--data-dir", "data"]).ended(0);
+    logs.said("from leg 1").said("from leg 2").said("from the call");
+}
+
+#[test]
 fn all_jobs_of_a_call_that_run_again_are_given_the_same_attempt() {
     let place = Place::empty();
     let jobs = called(&["build: {name: build", "test: {needs: build, name: test"]);

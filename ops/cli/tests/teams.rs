@@ -184,12 +184,50 @@ fn a_retry_is_of_who_asked_for_it_and_in_the_groups_of_its_attempt() {
     farm.as_("ada", "submit web/ci.yml --var ON=self-hosted --wait").ended(1);
     farm.as_("ada", "submit web/ci.yml --var ON=nobody").ended(0);
     farm.as_("bo", "retry run-1").ended(0);
-    farm.as_("bo", "watch run-1").ended(0).said("1 skipped");
+    farm.as_("bo", "watch run-1").ended(1).said("1 succeeded").said("1 failed");
     let said = farm.as_("bo", "logs run-1 a").said("by bo, not ");
     assert!(!said.out.contains("not bo"), "{said}");
     let other = farm.as_("ada", "explain run-2").ended(0);
     assert!(!other.out.contains("cancel"), "{other}");
     farm.admin("cancel run-2").ended(0);
+}
+
+#[test]
+fn a_retry_by_a_user_whom_the_if_excludes_keeps_the_failure_and_its_log() {
+    let farm = Teams::start(&["ada", "bo"]);
+    let job = |more: &str| {
+        let step = "echo ran $GITHUB_JOB ${{ matrix.n }}; test $GITHUB_RUN_ATTEMPT != 1";
+        format!("{{runs-on: self-hosted, {more}, steps: [run: '{step}']}}")
+    };
+    let called = format!(
+        "on: {{workflow_call: {{inputs: {{by: {{type: string}}}}}}}}\njobs: {{inner: {}}}",
+        job("if: inputs.by != 'bo'")
+    );
+    farm.0.place.write("web/.github/workflows/called.yml", called);
+    let (call, not_bo) =
+        ("uses: ./.github/workflows/called.yml", "github.triggering_actor != 'bo'");
+    let jobs = [
+        format!(
+            "legs: {}",
+            job(&format!("if: {not_bo}, strategy: {{fail-fast: false, matrix: {{n: [1, 2]}}}}"))
+        ),
+        format!("guarded: {{{call}, if: {not_bo}}}"),
+        format!("passed: {{{call}, with: {{by: '${{{{ github.triggering_actor }}}}'}}}}"),
+        format!("flaky: {}", job("if: true")),
+        format!("alert: {}", job(&format!("needs: flaky, if: failure() && {not_bo}"))),
+    ];
+    farm.commit("web", &format!("on: push\njobs: {{{}}}", jobs.join(", ")));
+    let _agent = farm.agent("plain", &[]);
+    farm.as_("ada", "submit web/ci.yml --wait").ended(1).said("6 failed");
+    for _ in 0..2 {
+        farm.as_("bo", "retry run-1").ended(0);
+        let watched = farm.as_("bo", "watch run-1").ended(1);
+        watched.said("does not let this user re-run it").said("5 failed").said("1 skipped");
+        farm.as_("bo", "logs run-1 legs").said("ran legs 1").said("ran legs 2");
+        farm.as_("bo", "logs run-1 guarded").said("ran inner");
+    }
+    farm.as_("ada", "retry run-1").ended(0);
+    farm.as_("ada", "watch run-1").ended(0).said("5 succeeded");
 }
 
 #[test]

@@ -39,3 +39,24 @@ fn the_attempt_after_one_that_went_live_does_its_finish() {
     shop.ends(&shop.order("ci", &format!("promote {} live", digests[0])), true);
     assert_eq!(shop.read("calls"), "shift\nshift\nfinish\nfinish\n");
 }
+
+#[test]
+fn a_migration_does_not_make_a_release_live_whose_rollout_is_skipped() {
+    let shop = Shop::start(1, 1);
+    let rollout = "
+  rollout:
+    needs: deploy
+    if: inputs.environment == 'live'
+    runs-on: ubuntu-latest
+    environment: ${{ inputs.environment }}
+    x-steading: {release: '${{ inputs.release }}'}
+    steps: [{uses: steading/rollout, with: {shift: 'true'}}]";
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    shop.write("source/.github/workflows/deploy.yml", &format!("{DEPLOY}{rollout}"));
+    shop.environments(&["held", "live"], "deploy.yml");
+    let digest = shop.release("v1");
+    for (environment, live) in [("held", ""), ("live", &*digest)] {
+        shop.say("ci", &format!("promote shop {environment} --wait"));
+        assert_eq!(shop.row(environment).0, live, "{environment}");
+    }
+}

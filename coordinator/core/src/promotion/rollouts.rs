@@ -7,12 +7,10 @@
 //! - The deployment lock and the deployment history are kept per target. A target is an environment
 //!   together with a release name. Many services can share one `production` environment without
 //!   blocking each other. A job without a release takes no lock, as on GitHub.
-//! - A job that precedes a rollout, such as a migration, should set `deployment: false`. Otherwise
-//!   the job's success marks the release as live too early, and the mark is removed again when the
+//! - The success of a job that accompanies a rollout, such as a migration, must not make the
+//!   release live. The planner marks such jobs with `deployment: false`. If it could not know the
+//!   rollout's environment yet, the release goes live too early, and stops being live when the
 //!   rollout is requested.
-//! - The planner cannot set `deployment: false` automatically. A later rollout's environment is
-//!   unknown until that job is planned. The rollout may be for another environment, and may be
-//!   waiting for the release to go live in the earlier job's environment.
 
 use std::sync::Arc;
 

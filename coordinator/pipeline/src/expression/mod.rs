@@ -12,6 +12,7 @@ mod memory;
 mod number;
 pub(crate) mod parser;
 pub(crate) mod template;
+mod unknown;
 mod value;
 mod why;
 
@@ -26,6 +27,7 @@ use template::{ConditionText, Piece};
 
 pub use error::{ErrorKind, ExpressionError};
 pub use json::read as read_json;
+pub(crate) use unknown::could_hold;
 pub use value::{Array, Object, Value};
 pub(crate) use value::{fold_case, loosely_equal};
 pub(crate) use why::why_false;

@@ -94,7 +94,7 @@ fn tell(
 }
 
 /// `github.event.commits.*.id`; none where something of it is computed.
-fn name(node: &Expr) -> Option<String> {
+pub(super) fn name(node: &Expr) -> Option<String> {
     match node {
         Expr::Context { name, .. } => Some(name.clone()),
         Expr::Filter { of } => Some(format!("{}.*", name(of)?)),

@@ -11,6 +11,9 @@ use super::planner::Planner;
 use crate::expression::{Contexts, Members, Object, Value};
 use crate::pipeline::{Call, Job, Node, Pipeline};
 
+/// The members of `github` that a retry can change.
+const OF_ATTEMPT: &[&str] = &["run_attempt", "triggering_actor"];
+
 /// Since when a key has its jobs.
 #[derive(Clone, Copy, Debug)]
 pub struct Queued<'a> {
@@ -31,42 +34,54 @@ pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
         let groups = job.concurrency.iter().chain(called).flat_map(|it| {
             std::iter::once(&it.group).chain(&it.cancel_in_progress).chain(&it.queue)
         });
-        own.chain(&runs_on.labels).chain(groups).any(|it| asks(&it.value, false))
-            || condition.as_ref().is_some_and(|it| asks(&it.value, true))
-            || strategy.matrix.as_ref().is_some_and(node_asks)
-            || job.call.as_ref().is_some_and(|it| strategy.max_parallel.is_some() || inputs_ask(it))
+        own.chain(&runs_on.labels).chain(groups).any(|it| asks(&it.value, false, OF_ATTEMPT))
+            || condition.as_ref().is_some_and(|it| asks(&it.value, true, OF_ATTEMPT))
+            || strategy.matrix.as_ref().is_some_and(|it| node_asks(it, OF_ATTEMPT))
+            || job
+                .call
+                .as_ref()
+                .is_some_and(|it| strategy.max_parallel.is_some() || inputs_ask(it, OF_ATTEMPT))
     })
 }
 
 /// Whether the inputs or the matrix of a call around this key depend on the attempt.
 pub fn is_called_by_attempt(pipeline: &Pipeline, key: &str) -> bool {
+    is_called_by(pipeline, key, OF_ATTEMPT)
+}
+
+/// Whether the inputs or the matrix of a call around this key depend on the user who retries.
+pub(super) fn is_called_by_actor(pipeline: &Pipeline, key: &str) -> bool {
+    is_called_by(pipeline, key, &["triggering_actor"])
+}
+
+fn is_called_by(pipeline: &Pipeline, key: &str, names: &[&str]) -> bool {
     pipeline.way(key).any(|(_, job)| {
-        job.call
-            .as_ref()
-            .is_some_and(|it| inputs_ask(it) || job.strategy.matrix.as_ref().is_some_and(node_asks))
+        let matrix_asks = || job.strategy.matrix.as_ref().is_some_and(|it| node_asks(it, names));
+        job.call.as_ref().is_some_and(|it| inputs_ask(it, names) || matrix_asks())
     })
 }
 
-fn asks(text: &str, is_condition: bool) -> bool {
+/// Whether the text reads one of these members of `github`.
+fn asks(text: &str, is_condition: bool, names: &[&str]) -> bool {
     let mut members = Members::default();
     members.read(text, is_condition, "github");
-    members.has("run_attempt") || members.has("triggering_actor")
+    names.iter().any(|name| members.has(name))
 }
 
-fn node_asks(node: &Node) -> bool {
+fn node_asks(node: &Node, names: &[&str]) -> bool {
     match node {
         Node::Literal(..) => false,
-        Node::String(text) => asks(&text.value, false),
-        Node::Sequence(items, _) => items.iter().any(node_asks),
-        Node::Mapping(members, _) => {
-            members.iter().any(|(key, value)| asks(&key.value, false) || node_asks(value))
-        }
+        Node::String(text) => asks(&text.value, false, names),
+        Node::Sequence(items, _) => items.iter().any(|it| node_asks(it, names)),
+        Node::Mapping(members, _) => members
+            .iter()
+            .any(|(key, value)| asks(&key.value, false, names) || node_asks(value, names)),
     }
 }
 
-fn inputs_ask(call: &Call) -> bool {
+fn inputs_ask(call: &Call, names: &[&str]) -> bool {
     let defaults = call.pipeline.inputs(CALL).iter().filter_map(|it| it.default.as_ref()?.as_str());
-    call.with.iter().map(|(_, text)| &*text.value).chain(defaults).any(|it| asks(it, false))
+    call.with.iter().map(|(_, text)| &*text.value).chain(defaults).any(|it| asks(it, false, names))
 }
 
 impl<'a> Planner<'a> {
@@ -98,7 +113,9 @@ impl<'a> Planner<'a> {
         let now = self.submission.run.map(|run| run.attempt);
         let attempts = self.queued(keys).map(|it| it.attempt).filter(|it| Some(*it) != now);
         let attempts = BTreeSet::from_iter(attempts);
-        if attempts.is_empty() || self.within.earlier_inputs.is_empty() && !inputs_ask(call) {
+        if attempts.is_empty()
+            || self.within.earlier_inputs.is_empty() && !inputs_ask(call, OF_ATTEMPT)
+        {
             return Ok(BTreeMap::new());
         }
         let inputs = |it| Ok((it, self.inputs_of(call, &self.contexts_in(Some(it), contexts))?));

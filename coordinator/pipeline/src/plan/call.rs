@@ -197,8 +197,8 @@ fn decide(
 }
 
 /// What a job calls, for each leg of its matrix.
-struct Callees<'a> {
-    callees: Vec<Planner<'a>>,
+pub(super) struct Callees<'a> {
+    pub(super) callees: Vec<Planner<'a>>,
     /// What becomes of the job where there is none.
     none_is_wanted: Option<Verdict>,
     fail_fast: bool,
@@ -206,7 +206,7 @@ struct Callees<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn callees(
+    pub(super) fn callees(
         &self,
         (job, call): (&'a Job, &'a Call),
         contexts: &Contexts,

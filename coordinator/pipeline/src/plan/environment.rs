@@ -63,39 +63,47 @@ impl Planner<'_> {
         environment: &EnvironmentSpec,
         contexts: &Contexts,
     ) -> Result<Deploys, String> {
-        let mut release = String::new();
-        if let Some(text) = &job.release {
-            release = self.value("release", text, contexts)?.to_text().trim().to_owned();
-            // Else a mistyped output would make it a job that is approved for its commit.
-            if release.is_empty() || release.len() > NAMED_BYTES_MAX {
-                let bytes = release.len();
-                let why = format!(
-                    "`release` must be a name or a digest of 1 to {NAMED_BYTES_MAX} bytes, \
-                     found {bytes} bytes"
-                );
-                return Err(self.wrong(text, why));
-            }
-        }
-        let rollouts = job.steps.iter().filter_map(|step| match &step.kind {
-            StepKind::Uses { action, with }
-                if matches!(
-                    action.parse(),
-                    Ok(ActionReference::Native { action: NativeAction::Rollout, .. })
-                ) =>
-            {
-                Some(with)
-            }
-            _ => None,
-        });
-        let rollouts = Vec::from_iter(rollouts);
-        let one_way = rollouts.iter().flat_map(|with| *with).any(|(name, it)| {
+        let release = self.release(job, contexts)?;
+        let one_way = rollout_steps(job).flatten().any(|(name, it)| {
             name.eq_ignore_ascii_case("returns") && it.value.trim().eq_ignore_ascii_case("false")
         });
         let environment = head(&environment.name, NAMED_BYTES_MAX).to_lowercase();
         let deployment = job.environment.as_ref().and_then(|it| it.deployment.as_ref());
         let deployment =
             deployment.map(|text| self.value("deployment", text, contexts)).transpose()?;
-        let is_beside = deployment.is_some_and(|it| it.to_text().eq_ignore_ascii_case("false"));
-        Ok(Deploys { environment, release, rolls_out: !rollouts.is_empty(), one_way, is_beside })
+        let deployment = deployment.and_then(|it| it.to_text().to_lowercase().parse().ok());
+        let rolls_out = rollout_steps(job).next().is_some();
+        Ok(Deploys { environment, release, rolls_out, one_way, deployment })
     }
+
+    /// The release that the job names in `x-steading`, or an empty string if it names none.
+    pub(super) fn release(&self, job: &Job, contexts: &Contexts) -> Result<String, String> {
+        let Some(text) = &job.release else { return Ok(String::new()) };
+        let release = self.value("release", text, contexts)?.to_text().trim().to_owned();
+        // Otherwise a mistyped output would turn the job into one that is approved for its commit.
+        if release.is_empty() || release.len() > NAMED_BYTES_MAX {
+            let bytes = release.len();
+            let why = format!(
+                "`release` must be a name or a digest of 1 to {NAMED_BYTES_MAX} bytes, \
+                 found {bytes} bytes"
+            );
+            return Err(self.wrong(text, why));
+        }
+        Ok(release)
+    }
+}
+
+/// The inputs of each of the job's own `steading/rollout` steps.
+pub(super) fn rollout_steps(job: &Job) -> impl Iterator<Item = &[(String, Text)]> {
+    job.steps.iter().filter_map(|step| match &step.kind {
+        StepKind::Uses { action, with }
+            if matches!(
+                action.parse(),
+                Ok(ActionReference::Native { action: NativeAction::Rollout, .. })
+            ) =>
+        {
+            Some(&with[..])
+        }
+        _ => None,
+    })
 }

@@ -18,7 +18,9 @@ mod lock;
 mod part;
 mod planner;
 mod refusal;
+mod replaced;
 mod results;
+mod rollouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -36,6 +38,7 @@ use ledger::Ledger;
 pub use part::Part;
 use planner::Planner;
 use refusal::{outlives_cancel, refusal};
+pub use replaced::Replaced;
 use results::{JobResult, Results};
 
 /// What was submitted, and all that the planner may know besides results.
@@ -86,12 +89,14 @@ pub struct RunName<'a> {
     pub queued: &'a [Queued<'a>],
     /// Of all jobs so far, where the submission [leaves some out](Submission::leaves_out).
     pub fates: &'a [Fate<'a>],
+    /// The jobs that a retry removed and that have no successor yet, sorted by key.
+    pub replaced: &'a [Replaced<'a>],
 }
 
 impl<'a> RunName<'a> {
     /// Of a run that has no job of an earlier attempt.
     pub const fn new(id: &'a str, attempt: u32) -> Self {
-        Self { id, attempt, retried_by: None, queued: &[], fates: &[] }
+        Self { id, attempt, retried_by: None, queued: &[], fates: &[], replaced: &[] }
     }
 }
 
@@ -180,8 +185,8 @@ pub struct Deploys {
     /// One of its own steps is a rollout; and that says `returns: false`.
     pub rolls_out: bool,
     pub one_way: bool,
-    /// `deployment: false`.
-    pub is_beside: bool,
+    /// `environment.deployment`. If it is false, the job's success makes no release live.
+    pub deployment: Option<bool>,
 }
 
 /// What to do with a planned job.
@@ -224,7 +229,8 @@ pub fn plan(
         planner.chosen = submission.part.chosen(submission.pipeline)?;
         planner.wanted_legs =
             Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
-        let complete = plan_pipeline(&planner, so_far, &mut jobs).complete;
+        let Planned { complete, results } = plan_pipeline(&planner, so_far, &mut jobs);
+        rollouts::defer_to_rollouts(submission, &results, so_far, &mut jobs);
         if complete && submission.leaves_out() && !submission.cancelled && !ledger.asks_for_run() {
             planner.check_has_run(so_far, &mut jobs)?;
         }
@@ -235,6 +241,7 @@ pub fn plan(
     }
     let asks_for_run = ledger.asks_for_run();
     let parts = Rc::into_inner(ledger).map(Ledger::into_parts).unwrap_or_default();
+    let jobs = replaced::with_successors(jobs, submission.run.map_or(&[], |run| run.replaced));
     Ok(Plan { jobs, parts, complete, asks_for_run })
 }
 
@@ -309,10 +316,7 @@ fn plan_pipeline<'a>(
     jobs: &mut Vec<PlannedJob>,
 ) -> Planned<'a> {
     let pipeline = planner.pipeline;
-    let mut results = Results::new(pipeline, |key| {
-        let key = planner.key(key);
-        Some((so_far.ended.get(&key)?, planner.ledger.was_left_out(&key)))
-    });
+    let mut results = results_so_far(planner, so_far);
     let is_chosen = |key: &str| planner.chosen.as_ref().is_none_or(|chosen| chosen.contains(key));
     let needs = pipeline.jobs.iter().filter(|job| is_chosen(&job.key)).flat_map(|job| &job.needs);
     let needed: BTreeSet<&str> = needs.map(|need| need.key.as_str()).collect();
@@ -357,6 +361,14 @@ fn plan_pipeline<'a>(
         planner.note_computed_legs(&results, pipeline.jobs.iter().filter(|it| is_chosen(&it.key)));
     }
     Planned { complete, results }
+}
+
+/// The results of the jobs of one pipeline that have ended, without the results of its calls.
+fn results_so_far<'a>(planner: &Planner<'a>, so_far: SoFar<'_>) -> Results<'a> {
+    Results::new(planner.pipeline, |key| {
+        let key = planner.key(key);
+        Some((so_far.ended.get(&key)?, planner.ledger.was_left_out(&key)))
+    })
 }
 
 /// The concurrency group of the whole run. `github` must tell runs apart wherever the

@@ -60,7 +60,9 @@ pub(super) fn refusal(
         Ok(false) if halt == Halt::Cancelled && !planner.within.keys.is_empty() && would_run() => {
             Some(Verdict::Stop("the run was cancelled".to_owned()))
         }
-        Ok(false) => Some(skipped(planner, results, (job, condition), contexts, &ancestors)),
+        Ok(false) => planner
+            .kept_failure(job, contexts, &ancestors)
+            .or_else(|| Some(skipped(planner, results, (job, condition), contexts, &ancestors))),
         Ok(true) if results.is_behind_withheld(job) && !outlives_cancel(results, job, contexts) => {
             let why = "an upstream job with an environment was cancelled, and this job's `if` does \
                  not allow it to run after a cancellation";

@@ -89,3 +89,46 @@ fn unless_they_go_one_by_one_and_it_began_in_an_earlier_attempt() {
     let plan = describe(&story.plan());
     assert!(plan.contains("gate (2) / it") && !plan.contains("run "), "{plan}");
 }
+
+#[test]
+fn a_job_is_no_deployment_if_a_rollout_has_its_environment_and_release() {
+    let rollout = |environment: &str, release: &str| {
+        format!(
+            "runs-on: x, environment: '{environment}', x-steading: {{release: '{release}'}}, \
+             steps: [{{uses: steading/rollout, with: {{shift: s}}}}]"
+        )
+    };
+    let called = format!(
+        "on: {{workflow_call: {{inputs: {{to: {{type: string}}}}}}}}\njobs: {{it: {{{}}}}}",
+        rollout("${{ inputs.to }}", "shop")
+    );
+    let matrix = "strategy: {matrix: {to: [test, prod]}}";
+    for (environment, later, want) in [
+        ("prod", rollout("Prod", "shop"), Some(false)),
+        ("prod", rollout("prod", "shop@sha256:ab"), Some(false)),
+        ("prod", rollout("prod", "${{ needs.migrate.outputs.digest }}"), Some(false)),
+        ("prod", rollout("${{ needs.build.outputs.to }}", "shop"), Some(false)),
+        ("prod", format!("{matrix}, {}", rollout("${{ matrix.to }}", "shop")), Some(false)),
+        (
+            "prod",
+            format!("{matrix}, uses: ./p.yml, with: {{to: '${{{{ matrix.to }}}}'}}"),
+            Some(false),
+        ),
+        ("prod", "uses: ./p.yml, with: {to: test}".to_owned(), None),
+        ("prod", rollout("prod", "worker"), None),
+        ("staging", rollout("prod", "shop"), None),
+        ("{name: prod, deployment: true}", rollout("prod", "shop"), Some(true)),
+    ] {
+        let text = format!(
+            "on: push
+jobs:
+  build: {{runs-on: x, outputs: {{to: prod}}, steps: []}}
+  migrate: {{runs-on: x, needs: build, environment: {environment}, x-steading: {{release: shop}}, steps: []}}
+  later: {{needs: [build, migrate], if: false, {later}}}"
+        );
+        let mut story = Story::calling(&text, &[("p.yml", &called)]);
+        story.plan();
+        story.happens("build success to=prod");
+        assert_eq!(story.plan().jobs.remove(0).deploys.unwrap().deployment, want, "{text}");
+    }
+}

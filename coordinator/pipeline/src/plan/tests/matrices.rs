@@ -178,7 +178,10 @@ jobs:
     steps: []
 ";
     let legs = super::Story::new(text).plan().jobs.into_iter();
-    assert_eq!(Vec::from_iter(legs.map(|it| it.deploys.unwrap().is_beside)), [false, true]);
+    assert_eq!(
+        Vec::from_iter(legs.map(|it| it.deploys.unwrap().deployment)),
+        [Some(true), Some(false)]
+    );
 }
 
 #[test]
