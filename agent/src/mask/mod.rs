@@ -1,11 +1,15 @@
-//! Masking: no secret leaves the agent, however it is cut or spelled.
+//! Masks secrets, however they are encoded or split across writes.
 //!
-//! All places where any spelling of a secret occurs are found in one pass,
-//! overlapping ones too; each stretch that they cover becomes `***`. What could still
-//! become a secret is held back, so the result does not depend on how the bytes arrive.
+//! Every range that some spelling of a secret covers becomes `***`, including overlapping ranges.
+//! Bytes that could still become a secret are held back, so the result does not depend on how the
+//! bytes arrive.
+//!
+//! Small secrets and the values that a job masks itself go into automata, which hold back exactly
+//! the bytes that may match. Large secrets go into the much smaller table of `fingerprints.rs`.
 
 mod automata;
 mod automaton;
+mod fingerprints;
 mod search;
 mod spellings;
 mod stream;
@@ -17,9 +21,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use automata::{Automata, Growing};
-pub(crate) use search::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
+use fingerprints::Fingerprints;
+pub(crate) use search::{Search, Window, in_windows};
+pub(crate) use spellings::SEARCHED_BYTES_MAX;
 use spellings::{public_spellings, spellings};
 pub(crate) use stream::MaskStream;
+
+/// Total size of the job's secrets that go into automata, smallest first, in bytes. The automata
+/// take about 900 times as much.
+const SMALL_SECRETS_BYTES_MAX: usize = 2 << 10;
 
 /// Most values that a job may mask besides its secrets.
 const ADDED_MAX: usize = 1_000;
@@ -41,6 +51,8 @@ pub(crate) struct TooManyMasks;
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
     shared: Arc<Mutex<Shared>>,
+    /// The job's secrets beyond [`SMALL_SECRETS_BYTES_MAX`].
+    large: Option<Arc<Fingerprints>>,
 }
 
 #[derive(Default)]
@@ -110,8 +122,7 @@ impl fmt::Debug for Shared {
 impl Secrets {
     /// The secrets that a job is given, by their names.
     pub fn of(values: &BTreeMap<String, String>) -> Self {
-        let secrets = Self::default();
-        secrets.add_all(values.values().map(String::as_str));
+        let secrets = Self::split_at(SMALL_SECRETS_BYTES_MAX, values.values().map(String::as_str));
         secrets.shared.lock().named.clone_from(values);
         secrets
     }
@@ -130,8 +141,7 @@ impl Secrets {
     /// [`TooManyMasks`]: the value is not masked, so nothing more may be shown.
     pub(crate) fn add(&self, value: &str) -> Result<(), TooManyMasks> {
         let mut shared = self.shared.lock();
-        let mut all = BTreeSet::new();
-        spellings(value, &mut all);
+        let all = self.spellings_to_add(value);
         shared.keep_secret(value, &all);
         shared.add(all)
     }
@@ -141,8 +151,7 @@ impl Secrets {
     pub(crate) fn add_shown(&self, value: &str) -> Result<(), TooManyMasks> {
         let is_known = self.occur_in(value);
         let mut shared = self.shared.lock();
-        let mut all = BTreeSet::new();
-        spellings(value, &mut all);
+        let all = self.spellings_to_add(value);
         if !is_known {
             // One of its spellings may be a secret that is known by itself.
             let new = all.iter().filter(|spelling| !shared.spellings.contains(*spelling));
@@ -201,14 +210,47 @@ impl Secrets {
     /// Whether the text may hold a secret.
     pub fn occur_in(&self, text: &str) -> bool {
         let automata = self.automata(text.len());
-        self.withhold() || automata.find(&mut automata.start(), text.as_bytes()).is_some()
+        self.withhold()
+            || automata.find(&mut automata.start(), text.as_bytes()).is_some()
+            || self.large.as_ref().is_some_and(|large| large.masks_any(text.as_bytes()))
     }
 
     /// To look for what is secret by now, in large files too.
     pub(crate) fn search(&self) -> Search {
         let mut shared = self.shared.lock();
         let Shared { spellings, public, search, withheld, .. } = &mut *shared;
-        search.get_or_insert_with(|| Search::new(spellings.difference(public), *withheld)).clone()
+        search
+            .get_or_insert_with(|| {
+                Search::new(spellings.difference(public), self.large.clone(), *withheld)
+            })
+            .clone()
+    }
+
+    /// Puts the smallest values into automata, up to `small_bytes` in total, and the rest into a table.
+    fn split_at<'a>(small_bytes: usize, values: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut values = Vec::from_iter(values);
+        values.sort_by_key(|value| value.len());
+        let mut total = 0;
+        let small = values.iter().take_while(|value| {
+            total += value.len();
+            total <= small_bytes
+        });
+        let (small, large) = values.split_at(small.count());
+        let large = (!large.is_empty()).then(|| Fingerprints::shared(large));
+        let secrets = Self { large, ..Self::default() };
+        secrets.add_all(small.iter().copied());
+        secrets
+    }
+
+    /// The spellings of a value, without those that the large secrets cover already. Masking one of
+    /// the job's own secrets again therefore does not count against the job's limit.
+    fn spellings_to_add(&self, value: &str) -> BTreeSet<Vec<u8>> {
+        let mut all = BTreeSet::new();
+        spellings(value, &mut all);
+        if let Some(large) = &self.large {
+            all.retain(|spelling| !large.has_secret(spelling));
+        }
+        all
     }
 
     /// For a search of so many bytes.
@@ -384,7 +426,51 @@ mod tests {
         assert_eq!(String::from_utf8(out).unwrap(), "second *** ***");
     }
 
+    #[test]
+    fn every_spelling_of_a_large_secret_is_masked_and_other_lines_are_not_held_back() {
+        let lines = (0..40_u8).map(|at| STANDARD.encode(blake3::hash(&[at]).as_bytes()) + "\"é\n");
+        let key = format!("-----BEGIN KEY-----\n{}-----END KEY-----\n", String::from_iter(lines));
+        let (large, small) = (Secrets::split_at(0, [&*key]), secrets(&[&key]));
+        let mut all = BTreeSet::new();
+        spellings(&key, &mut all);
+        let searches = [large.search(), small.search()];
+        for spelling in all {
+            let text = format!("a {} z", str::from_utf8(&spelling).unwrap());
+            assert_eq!(large.mask(&text), "a *** z", "{text}");
+            let start = &text.as_bytes()[..text.len().min(2 + SEARCHED_BYTES_MAX)];
+            assert_eq!(searches[0].finds_in(start), searches[1].finds_in(start), "{text}");
+        }
+        let (mut out, mut stream) = (Vec::new(), MaskStream::new(large.clone()));
+        stream.push(b"-----BEGIN something else\n", &mut out);
+        assert_eq!(out, b"-----BEGIN something else\n");
+
+        large.add(&key).unwrap();
+        assert!(large.shared.lock().added.1 < key.len() * 2, "only its public lines are new");
+    }
+
     proptest! {
+        #[test]
+        fn the_table_masks_the_same_as_the_automata(
+            values in proptest::collection::vec("[aab\n}]{2,24}", 1..5),
+            parts in proptest::collection::vec((0_usize..5, 0_usize..40, "[abc\n]{0,4}"), 0..8),
+            small_bytes in 0_usize..20,
+            cut in 1_usize..30,
+        ) {
+            let values = Vec::from_iter(values.iter().map(String::as_str));
+            let text = String::from_iter(parts.iter().flat_map(|(value, length, filler)| {
+                let value = values[value % values.len()];
+                [&value[..value.len().min(*length)], filler]
+            }));
+            let (exact, mixed) = (secrets(&values), Secrets::split_at(small_bytes, values.clone()));
+            prop_assert_eq!(mixed.occur_in(&text), exact.occur_in(&text));
+            let finds = |secrets: &Secrets| secrets.search().finds_in(text.as_bytes());
+            prop_assert_eq!(finds(&mixed), finds(&exact));
+            let (mut out, mut stream) = (Vec::new(), MaskStream::new(mixed));
+            text.as_bytes().chunks(cut).for_each(|bytes| stream.push(bytes, &mut out));
+            stream.finish(&mut out);
+            prop_assert_eq!(String::from_utf8(out).unwrap(), exact.mask(&text));
+        }
+
         #[test]
         fn masking_does_not_depend_on_how_bytes_arrive(
             values in proptest::collection::vec("[ab]{2,5}", 1..4),

@@ -8,12 +8,8 @@ use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use parking_lot::Mutex;
 use steading_model::Digest;
 
-/// Shortest spelling that is looked for in files, bytes: shorter ones are found everywhere by
-/// chance.
-const SEARCHED_BYTES_MIN: usize = 4;
-
-/// How much of a longer one is looked for, bytes: so much is a secret already.
-pub(crate) const SEARCHED_BYTES_MAX: usize = 128;
+use super::fingerprints::Fingerprints;
+use super::spellings::{SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN};
 
 /// Up to so many bytes in all spellings the fastest automaton is used, which takes some five
 /// hundred times as much.
@@ -35,14 +31,19 @@ pub(crate) struct Search {
 
 #[derive(Debug)]
 struct Shared {
-    /// None: nothing is secret.
+    /// Finds the small secrets, if there are any.
     spellings: Option<AhoCorasick>,
+    large: Option<Arc<Fingerprints>>,
     /// Something is secret that is not known.
     unknown: bool,
 }
 
 impl Search {
-    pub(super) fn new<'a>(spellings: impl Iterator<Item = &'a Vec<u8>>, unknown: bool) -> Self {
+    pub(super) fn new<'a>(
+        spellings: impl Iterator<Item = &'a Vec<u8>>,
+        large: Option<Arc<Fingerprints>>,
+        unknown: bool,
+    ) -> Self {
         let long_enough = spellings.filter(|spelling| spelling.len() >= SEARCHED_BYTES_MIN);
         let searched: BTreeSet<&[u8]> = long_enough
             .map(|spelling| &spelling[..spelling.len().min(SEARCHED_BYTES_MAX)])
@@ -55,7 +56,7 @@ impl Search {
         // It refuses more than some gigabytes of texts. Then all is taken to be secret.
         let unknown = unknown || built.is_err();
         let spellings = built.ok().flatten();
-        Self { shared: Arc::new(Shared { spellings, unknown }), clean: Arc::default() }
+        Self { shared: Arc::new(Shared { spellings, large, unknown }), clean: Arc::default() }
     }
 
     /// The same, where nothing that `before` looked at can hold what is secret since then.
@@ -65,7 +66,7 @@ impl Search {
 
     /// Whether there is nothing to look for.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.shared.unknown && self.shared.spellings.is_none()
+        !self.shared.unknown && self.shared.spellings.is_none() && self.shared.large.is_none()
     }
 
     /// Whether what one of them found to be clean is so for the other: no value was masked between
@@ -76,7 +77,9 @@ impl Search {
 
     pub(crate) fn finds_in(&self, bytes: &[u8]) -> bool {
         let spellings = self.shared.spellings.as_ref();
-        self.shared.unknown || spellings.is_some_and(|spellings| spellings.is_match(bytes))
+        self.shared.unknown
+            || spellings.is_some_and(|spellings| spellings.is_match(bytes))
+            || self.shared.large.as_ref().is_some_and(|large| large.finds_secret(bytes))
     }
 
     /// Whether a file was searched that has this content, and holds nothing.

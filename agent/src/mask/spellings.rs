@@ -32,8 +32,22 @@ const BASE64_LINES: [usize; 2] = [76, 64];
 const BROKEN_SECRET_BYTES: std::ops::RangeInclusive<usize> = 32..=512;
 const BROKEN_PIECE: usize = 16;
 
-/// All spellings of a secret: as a whole and of each line.
+/// Shortest spelling that is searched for in files, in bytes. Shorter ones occur by chance.
+pub(super) const SEARCHED_BYTES_MIN: usize = 4;
+
+/// Files are searched for at most this many leading bytes of a spelling.
+pub(crate) const SEARCHED_BYTES_MAX: usize = 128;
+
+/// Receives spellings, possibly more than once.
+type Sink<'a> = &'a mut dyn FnMut(&[u8]);
+
+/// Collects the spellings of a secret.
 pub(super) fn spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
+    for_each_spelling(value, &mut |spelling| out.extend([spelling.to_vec()]));
+}
+
+/// Generates the spellings of the whole secret and of each of its lines.
+pub(super) fn for_each_spelling(value: &str, out: Sink<'_>) {
     let value = value.trim_end_matches(['\r', '\n']);
     if value.trim().is_empty() {
         return;
@@ -77,13 +91,13 @@ pub(super) fn public_spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     }
 }
 
-fn add(spelling: &str, min: usize, out: &mut BTreeSet<Vec<u8>>) {
+fn add(spelling: &str, min: usize, out: Sink<'_>) {
     if spelling.len() >= min {
-        out.insert(spelling.as_bytes().to_vec());
+        out(spelling.as_bytes());
     }
 }
 
-fn encodings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
+fn encodings(value: &str, out: Sink<'_>) {
     for spelling in escaped(value).iter().chain(&percent(value)) {
         add(spelling, ENCODED_BYTES_MIN, out);
     }
@@ -100,18 +114,24 @@ fn encodings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
 fn escaped(value: &str) -> [String; 17] {
     let json = serde_json::Value::from(value).to_string();
     let json = &json[1..json.len() - 1];
-    let ascii: String = json.chars().map(|c| ascii_json(c, "")).collect();
+    let ascii = unicode_escaped(json, |c| !c.is_ascii());
     let tags = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let quoted = |double: &str, single: &str| tags.replace('"', double).replace('\'', single);
     let before = |special: &dyn Fn(char) -> bool| -> String {
-        let escape = |c: char| if special(c) { format!("\\{c}") } else { c.to_string() };
-        value.chars().map(escape).collect()
+        let mut escaped = String::with_capacity(value.len());
+        for c in value.chars() {
+            if special(c) {
+                escaped.push('\\');
+            }
+            escaped.push(c);
+        }
+        escaped
     };
     [
         json.to_owned(),
         json.replace('/', "\\/"),
         // Go's encoder escapes what HTML would take for its own.
-        json.chars().map(|c| ascii_json(c, "<>&")).collect(),
+        unicode_escaped(json, |c| matches!(c, '<' | '>' | '&')),
         ascii,
         quoted("&quot;", "&apos;"),
         quoted("&quot;", "&#39;"),
@@ -130,23 +150,33 @@ fn escaped(value: &str) -> [String; 17] {
     ]
 }
 
-/// A character of JSON where everything beyond ASCII is escaped, and what is in `more`.
-fn ascii_json(c: char, more: &str) -> String {
-    if c.is_ascii() && !more.contains(c) || !c.is_ascii() && !more.is_empty() {
-        return c.to_string();
+/// Replaces the `special` characters with JSON's `\u` escapes.
+fn unicode_escaped(json: &str, special: fn(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if special(c) {
+            escaped.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        } else {
+            escaped.push(c);
+        }
     }
-    c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect()
+    escaped
 }
 
 /// As in URLs and forms, whose writers do not agree on what has to be escaped.
 fn percent(value: &str) -> [String; 8] {
     let encode = |kept: &str, lower: bool| -> String {
-        let byte = |byte: u8| match byte {
-            b if b.is_ascii_alphanumeric() || kept.as_bytes().contains(&b) => char::from(b).into(),
-            b if lower => format!("%{b:02x}"),
-            b => format!("%{b:02X}"),
-        };
-        value.bytes().map(byte).collect()
+        let mut encoded = String::with_capacity(value.len());
+        for byte in value.bytes() {
+            match byte {
+                b if b.is_ascii_alphanumeric() || kept.as_bytes().contains(&b) => {
+                    encoded.push(char::from(b));
+                }
+                b if lower => encoded.push_str(&format!("%{b:02x}")),
+                b => encoded.push_str(&format!("%{b:02X}")),
+            }
+        }
+        encoded
     };
     let form = encode("-_.~ ", false).replace(' ', "+");
     [
@@ -174,7 +204,7 @@ fn powershell(value: &str) -> [Option<&str>; 2] {
 
 /// In base64 a secret is spelled in three ways, by where in a group of three bytes it
 /// begins. Groups that it shares with its neighbours differ and are left out.
-fn base64(value: &str, out: &mut BTreeSet<Vec<u8>>) {
+fn base64(value: &str, out: Sink<'_>) {
     // `echo` adds a newline.
     for text in [value.to_owned(), format!("{value}\n")] {
         for engine in [&STANDARD, &STANDARD_NO_PAD, &URL_SAFE, &URL_SAFE_NO_PAD] {
@@ -182,7 +212,7 @@ fn base64(value: &str, out: &mut BTreeSet<Vec<u8>>) {
             for width in BASE64_LINES.into_iter().filter(|width| encoded.len() > *width) {
                 // Only the last one may be shorter, and so short that it occurs by chance.
                 let lines = encoded.as_bytes().chunks(width).filter(|line| line.len() > width / 4);
-                out.extend(lines.map(<[u8]>::to_vec));
+                lines.for_each(&mut *out);
             }
             add(&encoded, ENCODED_BYTES_MIN, out);
         }
@@ -194,10 +224,10 @@ fn base64(value: &str, out: &mut BTreeSet<Vec<u8>>) {
         if whole.len() > 3 {
             let encoded = STANDARD.encode(whole).into_bytes();
             if BROKEN_SECRET_BYTES.contains(&value.len()) {
-                out.extend(encoded.windows(BROKEN_PIECE).step_by(4).map(<[u8]>::to_vec));
+                encoded.windows(BROKEN_PIECE).step_by(4).for_each(&mut *out);
             }
-            out.insert(encoded);
-            out.insert(URL_SAFE.encode(whole).into_bytes());
+            out(&encoded);
+            out(URL_SAFE.encode(whole).as_bytes());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::Secrets;
 use super::automata::Automata;
+use super::fingerprints::Cursor;
 
 pub(super) const MASK: &[u8] = b"***";
 
@@ -14,9 +15,11 @@ pub(crate) struct MaskStream {
     secrets: Secrets,
     automata: Arc<Automata>,
     states: Vec<u32>,
+    /// How far `held` has been searched for large secrets.
+    cursor: Cursor,
     /// The last bytes, which may be the beginning of a secret.
     held: Vec<u8>,
-    /// Where secrets are in `held`, in order and apart.
+    /// The ranges of `held` that contain secrets. They may overlap.
     covered: Vec<Range<usize>>,
     /// The last byte that was let go was masked.
     masking: bool,
@@ -26,7 +29,7 @@ impl MaskStream {
     pub(crate) fn new(secrets: Secrets) -> Self {
         let automata = secrets.automata(0);
         let (states, held, covered) = (automata.start(), Vec::new(), Vec::new());
-        Self { secrets, automata, states, held, covered, masking: false }
+        Self { secrets, automata, states, cursor: Cursor::default(), held, covered, masking: false }
     }
 
     /// Takes `bytes` and appends to `out` what is certain.
@@ -40,13 +43,13 @@ impl MaskStream {
         let from = self.held.len();
         self.held.extend_from_slice(bytes);
         self.search(from);
-        self.let_go(out);
+        self.release(false, out);
     }
 
     /// Lets go what was held back: nothing follows.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
         self.states = self.automata.start();
-        self.let_go(out);
+        self.release(true, out);
         self.masking = false;
     }
 
@@ -59,14 +62,30 @@ impl MaskStream {
     }
 
     fn cover(&mut self, mut found: Range<usize>) {
-        while let Some(last) = self.covered.pop_if(|last| last.end >= found.start) {
+        while let Some(last) =
+            self.covered.pop_if(|last| last.end >= found.start && last.start <= found.end)
+        {
             found = found.start.min(last.start)..found.end.max(last.end);
         }
         self.covered.push(found);
     }
 
-    fn let_go(&mut self, out: &mut Vec<u8>) {
-        let end = self.held.len().saturating_sub(self.automata.depth(&self.states));
+    /// Writes out the bytes that cannot become part of a secret any more.
+    fn release(&mut self, is_complete: bool, out: &mut Vec<u8>) {
+        let mut end = self.held.len().saturating_sub(self.automata.depth(&self.states));
+        if let Some(large) = &self.secrets.large {
+            large.scan(&self.held, is_complete, &mut self.cursor, &mut self.covered);
+            end = end.min(self.cursor.at);
+            self.cursor.at -= end;
+        }
+        self.covered.sort_by_key(|covered| covered.start);
+        self.covered.dedup_by(|later, kept| {
+            let overlaps = later.start <= kept.end;
+            if overlaps {
+                kept.end = kept.end.max(later.end);
+            }
+            overlaps
+        });
         let mut at = 0;
         for covered in &self.covered {
             let (start, stop) = (covered.start.min(end), covered.end.min(end));

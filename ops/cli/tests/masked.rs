@@ -1,5 +1,7 @@
 //! Cached steps of jobs that mask something while they run.
 
+use std::process::Stdio;
+
 use crate::support::{Place, Said};
 
 fn run(place: &Place) -> Said {
@@ -153,4 +155,40 @@ jobs:
         place.run(&["run", "p.yml"]).ended(0);
         place.run(&["run", "p.yml"]).ended(0).said(again);
     }
+}
+
+#[test]
+fn large_secrets_are_masked_in_little_memory() {
+    let place = Place::empty();
+    let lines = (0..3_000_u64).map(|it| format!("{:016x}", it.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let lines = Vec::from_iter(lines.map(|it| format!("{it}+{it}/{it}")));
+    let peak_kib = |lines: &[String]| {
+        let step = "{run: 'echo \"<$A>\"; echo \"$B\" | tail -n 1 | base64', env: {A: '${{ secrets.A }}', B: '${{ secrets.B }}'}}";
+        let wait = "{run: 'echo measure; until test -e ${{ vars.GO }}; do sleep 0.05; done'}";
+        place.write(
+            "ci.yml",
+            format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}, {wait}]}}}}"),
+        );
+        let shared = crate::support::seen_by_jobs();
+        let go = shared.path().join("go");
+        let (a, b) = lines.split_at(lines.len() / 2);
+        let mut stead =
+            place.stead(&["run", "ci.yml", "-v", "--var", &format!("GO={}", go.display())]);
+        stead
+            .args(["--secret", "A", "--secret", "B"])
+            .env("A", a.join("\n"))
+            .env("B", b.join("\n"));
+        let child = stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let (path, mut status) = (format!("/proc/{}/status", child.id()), String::new());
+        let said =
+            crate::support::wait_for(child, &["a | <***>", "a | ***", "a | measure"], || {
+                status = std::fs::read_to_string(path).unwrap();
+                std::fs::write(&go, "").unwrap();
+            });
+        said.ended(0);
+        let peak = status.lines().find_map(|it| it.strip_prefix("VmHWM:")).unwrap();
+        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+    };
+    let (small, large) = (peak_kib(&lines[..2]), peak_kib(&lines));
+    assert!(large < small + (30 << 10), "150 KB of secrets took {small} KiB to {large} KiB");
 }
