@@ -251,3 +251,27 @@ fn what_an_earlier_attempt_has_merged_gives_way_to_what_is_new() {
     assert_eq!(merged.unwrap(), "2\n");
     place.run(&["artifacts", "list"]).said("merged-artifacts  2 ");
 }
+
+#[test]
+fn a_log_that_is_still_growing_is_uploaded() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - run: |
+          mkdir logs; yes line | head -c 30000000 >logs/server
+          while :; do echo line; done >>logs/server 2>&1 &
+      - {uses: actions/upload-artifact@v4, with: {name: file, path: logs/server}}
+      - {uses: actions/upload-artifact@v4, with: {name: directory, path: logs}}
+",
+    );
+    place.run(&["run", "p.yml", "--artifacts", "out"]).ended(0);
+    for name in ["file", "directory"] {
+        let log = std::fs::read(place.path().join("out").join(name).join("server")).unwrap();
+        assert!(log.len() >= 30_000_000 && log == b"line\n".repeat(log.len() / 5), "{name}");
+    }
+}

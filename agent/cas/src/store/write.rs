@@ -20,6 +20,7 @@ use super::{Shared, Store, StoreError, io_error, scan};
 use crate::durable::{self, MANY, folders_above};
 use crate::hash::{Hasher, digest_of, hashed};
 use crate::holes::{self, Solid};
+use crate::sys::FileStamp;
 
 /// Files up to this many bytes are read whole before they are put: nothing is written
 /// for those that are there already.
@@ -128,27 +129,48 @@ impl Store {
     ) -> Result<Digest, E> {
         for _ in 0..READ_TRIES {
             let size = file.metadata().map_err(|source| io_error("stat", path, source))?.len();
-            let digest = if size <= SMALL_FILE_BYTES {
-                let mut bytes = Vec::with_capacity(size as usize + 1);
-                // One byte more than was promised shows that the file grows.
-                let read = Read::by_ref(file).take(size + 1).read_to_end(&mut bytes);
-                read.map_err(|source| io_error("read", path, source))?;
-                if bytes.len() as u64 == size {
-                    let digest = digest_of(function, &bytes);
-                    if !self.contains(function, &digest) {
-                        ask(&mut &bytes[..])?;
-                        self.put_hashed(function, &[(digest, bytes)])?;
-                    }
-                    return Ok(digest);
-                }
-                None
-            } else {
-                self.put_large_file(function, file, path, size, ask)?
-            };
-            if let Some(digest) = digest {
+            // One byte more than was promised shows that the file grows.
+            if let Some(digest) = self.put_once(function, file, path, (size, size + 1), ask)? {
                 return Ok(digest);
             }
             file.rewind().map_err(|source| io_error("rewind", path, source))?;
+        }
+        Err(StoreError::Changing { path: path.to_owned() }.into())
+    }
+
+    /// Puts a file that may still be appended to, such as a log, up to its current length.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Changing`] if the bytes up to that length keep changing, and otherwise as
+    /// [`Self::put_open_file`].
+    pub(crate) fn put_growing_file<E: From<StoreError>>(
+        &self,
+        function: DigestFunction,
+        file: &mut File,
+        path: &Path,
+        ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
+    ) -> Result<Digest, E> {
+        let stamp = |file: &File| {
+            let stat = nix::sys::stat::fstat(file).map_err(|source| io_error("stat", path, source));
+            stat.map(|stat| FileStamp::new(&stat))
+        };
+        let unreadable = |source: io::Error| io_error("read", path, source);
+        for _ in 0..READ_TRIES {
+            let before = stamp(file)?;
+            let size = before.size;
+            file.rewind().map_err(unreadable)?;
+            let Some(digest) = self.put_once(function, file, path, (size, size), ask)? else {
+                continue;
+            };
+            if stamp(file)? == before {
+                return Ok(digest);
+            }
+            // A second pass tells an append from a write to the bytes that were read.
+            file.rewind().map_err(unreadable)?;
+            if hash_up_to(function, file, size).map_err(unreadable)? == digest {
+                return Ok(digest);
+            }
         }
         Err(StoreError::Changing { path: path.to_owned() }.into())
     }
@@ -164,18 +186,32 @@ impl Store {
         self.put_open_file(function, &mut file, path, &|_| Ok(()))
     }
 
-    /// Hashes first, and copies only what is missing; none if the file changed its size.
-    fn put_large_file<E: From<StoreError>>(
+    /// Reads at most `limit` bytes and stores them if the store lacks them. Returns `None` unless
+    /// there were exactly `size` bytes.
+    fn put_once<E: From<StoreError>>(
         &self,
         function: DigestFunction,
         file: &mut File,
         path: &Path,
-        size: u64,
+        (size, limit): (u64, u64),
         ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
     ) -> Result<Option<Digest>, E> {
+        if size <= SMALL_FILE_BYTES {
+            let mut bytes = Vec::with_capacity(size as usize + 1);
+            let read = Read::by_ref(file).take(limit).read_to_end(&mut bytes);
+            if read.map_err(|source| io_error("read", path, source))? as u64 != size {
+                return Ok(None);
+            }
+            let digest = digest_of(function, &bytes);
+            if !self.contains(function, &digest) {
+                ask(&mut &bytes[..])?;
+                self.put_hashed(function, &[(digest, bytes)])?;
+            }
+            return Ok(Some(digest));
+        }
         if size < HUGE_FILE_BYTES || self.0.shared.index().may_have(size) {
-            let digest =
-                hash_reader(function, file).map_err(|source| io_error("read", path, source))?;
+            let digest = hash_up_to(function, file, limit)
+                .map_err(|source| io_error("read", path, source))?;
             if digest.size != size {
                 return Ok(None);
             }
@@ -470,13 +506,23 @@ fn copy_hashed(
 ///
 /// The file cannot be read.
 pub fn hash_reader(function: DigestFunction, file: &mut File) -> io::Result<Digest> {
+    hash_up_to(function, file, u64::MAX)
+}
+
+/// The digest of the next `left` bytes, or of fewer if the file ends first.
+fn hash_up_to(function: DigestFunction, file: &mut File, mut left: u64) -> io::Result<Digest> {
     let mut hasher = Hasher::new(function);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        holes::zeros(holes::pass(file)?).for_each(|zeros| hasher.update(zeros));
-        match file.read(&mut buffer) {
+        let hole = holes::pass(file)?.min(left);
+        holes::zeros(hole).for_each(|zeros| hasher.update(zeros));
+        left -= hole;
+        match file.read(&mut buffer[..left.min(CHUNK_BYTES as u64) as usize]) {
             Ok(0) => return Ok(hasher.finish()),
-            Ok(count) => hasher.update(&buffer[..count]),
+            Ok(count) => {
+                hasher.update(&buffer[..count]);
+                left -= count as u64;
+            }
             Err(error) if error.kind() == ErrorKind::Interrupted => (),
             Err(error) => return Err(error),
         }

@@ -10,7 +10,7 @@ use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
 use super::edit::{encoded, save_new};
-use super::hashing::{Hashing, Refuse};
+use super::hashing::{Appends, Hashing, Refuse};
 use super::{DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, Patterns, Times};
 use super::{TreeError, TreeSummary, io_error};
 use crate::dir::Dir;
@@ -164,7 +164,9 @@ pub(super) fn capture_with(
         inspect: &|_, _| Ok(()),
         refuse: options.refuse,
     };
-    let stored = hashing.store_wanted(memo.as_mut())?;
+    // Links are followed for uploads, which often include the log of a running server.
+    let appends = if following.is_some() { Appends::Ignored } else { Appends::Refused };
+    let stored = hashing.store_with(memo.as_mut(), appends)?;
     if let (Some(memo), Some(path)) = (memo, options.memo) {
         memo.save(path);
     }

@@ -57,7 +57,7 @@ pub fn capture_followed(
         .folder(dir, patterns)
 }
 
-/// Puts one file into the store.
+/// Puts one file into the store. A file that is being appended to is cut at its current length.
 ///
 /// # Errors
 ///
@@ -65,7 +65,7 @@ pub fn capture_followed(
 pub fn capture_file(store: &Store, file: OwnedFd, path: &Path) -> Result<Entry, TreeError> {
     let about = nix::sys::stat::fstat(&file).map_err(|source| io_error("stat", path, source))?;
     let ask = &|_: &mut dyn io::Read| Ok::<_, TreeError>(());
-    let digest = store.put_open_file(FUNCTION, &mut File::from(file), path, ask)?;
+    let digest = store.put_growing_file(FUNCTION, &mut File::from(file), path, ask)?;
     Ok(Entry::File(FileEntry::plain(digest, about.st_mode)))
 }
 

@@ -53,6 +53,16 @@ pub(crate) struct Stored {
     pub(crate) added: Vec<Digest>,
 }
 
+/// How to treat a file that is appended to while it is read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Appends {
+    /// The file is read again, and is an error if it keeps changing.
+    #[default]
+    Refused,
+    /// The file is stored up to the length that it had when reading began.
+    Ignored,
+}
+
 /// Files on their way into the store.
 pub(crate) struct Hashing<'a> {
     pub(crate) store: &'a Store,
@@ -66,14 +76,23 @@ pub(crate) struct Hashing<'a> {
 
 impl Hashing<'_> {
     /// Puts the files into the store, those that the memo does not know.
-    pub(crate) fn store_wanted(&self, mut memo: Option<&mut Memo>) -> Result<Stored, TreeError> {
+    pub(crate) fn store_wanted(&self, memo: Option<&mut Memo>) -> Result<Stored, TreeError> {
+        self.store_with(memo, Appends::Refused)
+    }
+
+    /// [`Self::store_wanted`] with a choice for growing files.
+    pub(crate) fn store_with(
+        &self,
+        mut memo: Option<&mut Memo>,
+        appends: Appends,
+    ) -> Result<Stored, TreeError> {
         let wanted = self.wanted;
         if let Some(memo) = &mut memo {
             memo.ask_about(self.root, wanted);
         }
         let known = |file: &Wanted| memo.as_ref()?.get(&file.path, &file.stamp);
         let known: Vec<Option<Digest>> = wanted.iter().map(known).collect();
-        let mut round = Round { known, ..Round::default() };
+        let mut round = Round { known, appends, ..Round::default() };
         let stored = self.run(&round);
         let added = round.added.into_inner();
         // What was put before something was refused is nobody's.
@@ -115,7 +134,7 @@ impl Hashing<'_> {
                     continue;
                 }
                 round.read.fetch_add(1, Ordering::Relaxed);
-                match self.read(&self.wanted[at])? {
+                match self.read(&self.wanted[at], round.appends)? {
                     Content::Small(digest, bytes) => {
                         stored.push((at, digest));
                         // Also of what the store has: it may not have been secret before.
@@ -150,17 +169,17 @@ impl Hashing<'_> {
     }
 
     /// Reads a file as it was at one moment.
-    fn read(&self, wanted: &Wanted) -> Result<Content, TreeError> {
+    fn read(&self, wanted: &Wanted, appends: Appends) -> Result<Content, TreeError> {
         for _ in 0..READ_TRIES {
-            if let Some(content) = self.read_once(wanted)? {
+            if let Some(content) = self.read_once(wanted, appends)? {
                 return Ok(content);
             }
         }
         Err(StoreError::Changing { path: self.dir.join(&wanted.path) }.into())
     }
 
-    /// None: somebody wrote to it meanwhile.
-    fn read_once(&self, wanted: &Wanted) -> Result<Option<Content>, TreeError> {
+    /// Returns `None` if the file changed while it was read.
+    fn read_once(&self, wanted: &Wanted, appends: Appends) -> Result<Option<Content>, TreeError> {
         let error = |what, source: io::Error| io_error(what, self.dir.join(&wanted.path), source);
         let fd = sys::open_beneath(self.root, &os(&wanted.path), sys::READ)
             .map_err(|source| error("open", source.into()))?;
@@ -180,11 +199,13 @@ impl Hashing<'_> {
             read.map_err(|source| error("read", source))?;
             if bytes.len() as u64 <= SMALL_FILE_BYTES {
                 (self.inspect)(&wanted.path, &bytes)?;
-                if FileStamp::new(&look(&file)?) != before {
+                if FileStamp::new(&look(&file)?) == before {
+                    let digest = digest_of(DigestFunction::Blake3, &bytes);
+                    return Ok(Some(Content::Small(digest, bytes)));
+                }
+                if appends == Appends::Refused {
                     return Ok(None);
                 }
-                let digest = digest_of(DigestFunction::Blake3, &bytes);
-                return Ok(Some(Content::Small(digest, bytes)));
             }
         }
         use std::io::Seek as _;
@@ -195,12 +216,16 @@ impl Hashing<'_> {
             new.set(true);
             self.ask(&wanted.path, None, content)
         };
-        let digest = self.store.put_open_file(DigestFunction::Blake3, &mut file, &path, &ask)?;
+        let put = match appends {
+            Appends::Refused => Store::put_open_file::<TreeError>,
+            Appends::Ignored => Store::put_growing_file,
+        };
+        let digest = put(self.store, DigestFunction::Blake3, &mut file, &path, &ask)?;
         if !new.get() {
             let mut blob = Lazy { store: self.store, digest: &digest, file: None };
             self.ask(&wanted.path, Some(&digest), &mut blob)?;
         }
-        let same = FileStamp::new(&look(&file)?) == before;
+        let same = appends == Appends::Ignored || FileStamp::new(&look(&file)?) == before;
         Ok(same.then_some(Content::Stored(digest, new.get())))
     }
 
@@ -225,6 +250,7 @@ impl Hashing<'_> {
 struct Round {
     /// What the memo knows, by position.
     known: Vec<Option<Digest>>,
+    appends: Appends,
     next: AtomicUsize,
     read: AtomicUsize,
     failed: AtomicBool,

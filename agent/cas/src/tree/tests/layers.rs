@@ -285,6 +285,30 @@ fn a_file_that_changes_while_it_is_read_is_read_again() {
     assert!(matches!(never, TreeError::Store(StoreError::Changing { .. })));
 }
 
+#[test]
+fn a_growing_file_is_cut_at_its_first_length_and_an_overwritten_one_is_read_again() {
+    use std::os::unix::fs::FileExt as _;
+
+    let farm = Farm::new();
+    let path = farm.dir.path().join("log");
+    for size in [10, 2 << 20] {
+        for (byte, write_at) in [(b'a', size), (b'b', 0)] {
+            let mut want = vec![byte; size];
+            fs::write(&path, &want).unwrap();
+            let writer = fs::File::options().write(true).open(&path).unwrap();
+            let write = |_: &mut dyn io::Read| {
+                writer.write_all_at(b"!", write_at as u64).unwrap();
+                date(&path, 1);
+                Ok::<_, StoreError>(())
+            };
+            let mut file = fs::File::open(&path).unwrap();
+            let digest = farm.store.put_growing_file(BLAKE3, &mut file, &path, &write).unwrap();
+            want.get_mut(write_at).into_iter().for_each(|it| *it = b'!');
+            assert_eq!(digest, crate::hash::digest_of(BLAKE3, &want), "{size} {write_at}");
+        }
+    }
+}
+
 impl Farm {
     fn capture_all(&self) -> Capture {
         let patterns = Patterns::all();
