@@ -2,7 +2,7 @@
 //!
 //! The proxy starts at the first step that appears to use it, and ends with the job. Each job has
 //! its own proxy, port and token, so the parts of the cache that the job may write are fixed when
-//! the job starts, and the access expires with the job. On a farm, a job with secrets gets
+//! the job starts, and the access expires with the job. On a farm, a job with credentials gets
 //! read-only access unless it sets `cache-mode`, because secrets cannot be masked in a tool's
 //! archives.
 
@@ -128,7 +128,7 @@ impl JobDoor {
         match trouble {
             Some(why) => Some(format!("##[warning]{counts}, {lost} not stored: {why}")),
             None if misses > 0 && !self.mode.writes() => Some(format!(
-                "[steading] {counts}; the cache is read-only for this job because of its secrets \
+                "[steading] {counts}; the cache is read-only for this job because of its credentials \
                  or its `cache-mode`"
             )),
             None => (hits + misses + kept > 0).then(|| format!("[steading] {counts}")),

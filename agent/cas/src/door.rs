@@ -245,7 +245,7 @@ impl Lock {
         match writes && !self.writes {
             true => Err(Status::permission_denied(
                 "the cache is read-only for this job because of its `cache-mode` or because it \
-                 receives secrets; set `cache-mode: write` to allow writes",
+                 receives credentials; set `cache-mode: write` to allow writes",
             )),
             false => Ok(()),
         }

@@ -12,7 +12,7 @@ use crate::cached::{Behind, Last, name_of_job};
 use crate::logs::JobLogs;
 use crate::tools::JobDoor;
 
-/// Secrets that every job may get, and that end with it.
+/// The tokens that a runner bridge's forge issues for one job. They expire with the job.
 const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
 
 /// Of one job. Dropped, all of it ends.
@@ -36,10 +36,10 @@ impl Stored {
             Last::new(scope, &name, &refs_of(refs), (job.blobs.clone(), actions.clone()))
         };
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
-        // What tools put holds their logs unmasked, and forks read it: that takes the workflow's word.
-        let has_secrets =
-            is_remote && job.secrets.keys().any(|it| !FORGE_TOKENS.contains(&it.as_str()));
-        let mode = job.spec.cache_mode.unwrap_or(if has_secrets {
+        // Build tools store their logs unmasked, and forks can read the entries.
+        let expires = |name: &str| job.spec.hired.is_some() && FORGE_TOKENS.contains(&name);
+        let has_credentials = job.spec.has_identity() || job.secrets.keys().any(|it| !expires(it));
+        let mode = job.spec.cache_mode.unwrap_or(if is_remote && has_credentials {
             CacheMode::Read
         } else {
             CacheMode::Write

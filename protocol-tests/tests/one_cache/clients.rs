@@ -119,6 +119,22 @@ fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door(
     assert!(lines.contains("127.0.0.1:1'") && lines.contains("'its-own'"), "{lines}");
 }
 
+#[test]
+fn the_settings_for_recc_put_the_compiler_into_its_key() {
+    let mut lines = Command::new(STEAD);
+    lines.args(["door", "--lines", "recc"]);
+    lines.env("STEADING_CACHE_URL", "http://127.0.0.1:1").env("STEADING_CACHE_TOKEN", "token");
+    let lines = String::from_utf8(lines.output().expect("it runs").stdout).expect("text");
+    let [old, same, new] = ["echo 15", "echo 15", "echo 16"].map(|compiler| {
+        let script = format!("{lines}printenv RECC_REMOTE_PLATFORM_compiler");
+        let out =
+            Command::new("sh").args(["-ec", &script]).env("CC", compiler).output().expect("sh");
+        assert!(out.status.success(), "{out:?}");
+        out.stdout
+    });
+    assert!(old == same && old != new);
+}
+
 /// Of a door, once it is open.
 fn address_of(farm: &Farm, door: &str) -> String {
     wait_for("the door", || farm.log(door).contains("--lines"));

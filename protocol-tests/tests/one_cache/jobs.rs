@@ -274,3 +274,28 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
         assert!(log.contains(kept), "{log}");
     }
 }
+
+#[test]
+fn a_job_with_only_a_forge_token_or_an_identity_does_not_write_the_tool_cache() {
+    if !has("curl") {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let _agent = cluster.start_agent("a", 1, &[]);
+    let token = ["--secret", "GITHUB_TOKEN=a-long-token"];
+    for (run, (setting, more, want)) in [
+        ("permissions: {contents: read}", &token[..], "0 stored; the cache is read-only"),
+        ("permissions: {id-token: write}", &[], "0 stored; the cache is read-only"),
+        ("cache-mode: write", &token, "1 stored"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let workflow = format!("{setting}\n{TOOL}");
+        let project =
+            cluster.farm().project(&format!("web{run}"), &workflow, &[("turbo.json", "{}")]);
+        submit(&cluster, &project, &[more, &["--ref", "main"]].concat());
+        let log = cluster.stead(&["logs", &(run + 1).to_string()]);
+        assert!(log.contains(want), "{setting}: {log}");
+    }
+}

@@ -21,6 +21,13 @@ pub struct Tool {
     file: Option<(&'static str, &'static str)>,
 }
 
+/// recc's cache key has the compiler's path but not its version. This shell line adds the versions
+/// and targets of `$CC`, `$CXX` and the standard compilers on `PATH`.
+const RECC_COMPILER: &str = "export RECC_REMOTE_PLATFORM_compiler=\"$(\
+    for compiler in \"${CC:-cc}\" \"${CXX:-c++}\" cc c++ gcc g++ clang clang++; do \
+    LC_ALL=C sh -c \"$compiler --version; $compiler -dumpmachine\" || true; \
+    done 2>/dev/null | sha256sum | cut -c-64)\"\n";
+
 const GRADLE: &str =
     "// Requires org.gradle.caching=true in ~/.gradle/gradle.properties, or --build-cache.
 gradle.settingsEvaluated { settings ->
@@ -199,6 +206,7 @@ impl Tool {
         });
         exports
             .chain(direct)
+            .chain((self.name == "recc").then(|| RECC_COMPILER.to_owned()))
             .chain(self.file.map(|(_, lines)| fill(lines, address, token)))
             .collect()
     }
