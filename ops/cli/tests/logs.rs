@@ -192,3 +192,20 @@ fn the_summary_of_a_step_runs_into_no_other() {
     place.run(&["run"]).ended(0);
     assert_eq!(place.run(&["summary"]).ended(0).out, "| a |\n\n~~~\n~~~\n\n## done\n");
 }
+
+#[test]
+fn the_hint_for_a_job_that_is_named_like_an_id_shows_its_own_log() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  setup: {runs-on: host, steps: [{run: echo in setup}]}
+  job-1: {runs-on: host, needs: setup, steps: [{run: echo in first}]}
+  job-2: {runs-on: host, needs: job-1, steps: [{run: 'echo in second; exit 1'}]}
+",
+    );
+    let said = place.run(&["run", "p.yml"]).ended(1).to_string();
+    let hint = said.lines().find_map(|it| it.trim().strip_prefix("full log: stead ")).unwrap();
+    place.run(&Vec::from_iter(hint.split(' '))).said("in second");
+}

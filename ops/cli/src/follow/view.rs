@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use steading_model::JobId;
 use steading_proto::v1;
 
 use crate::text::{clean, quoted};
@@ -94,7 +95,8 @@ impl View {
         self.jobs.values().map(|known| &known.job)
     }
 
-    /// What means this job and no other in a command, which is to fit a line: its name, or else its id.
+    /// The argument that selects exactly this job in a command. This is its name if the name is short
+    /// and unambiguous, and otherwise its ID.
     pub fn word_for(&self, job: &v1::Job) -> String {
         let is_meant = |it: &v1::Job| {
             it.key.eq_ignore_ascii_case(&job.name)
@@ -103,7 +105,9 @@ impl View {
         let is_alone = || !self.jobs().any(|it| it.job_id != job.job_id && is_meant(it));
         let name = quoted(&job.name);
         let is_plain = clean(&job.name) == job.name && !job.name.starts_with('-');
-        if name.len() <= NAME_BYTES_MAX && is_plain && is_alone() {
+        // Commands read `job-2` as an ID, even if a job has that name.
+        let is_id = job.name.starts_with("job-") && job.name.parse::<JobId>().is_ok();
+        if name.len() <= NAME_BYTES_MAX && is_plain && !is_id && is_alone() {
             name
         } else {
             format!("job-{}", job.job_id)
