@@ -2,6 +2,7 @@
 
 mod report;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -42,6 +43,8 @@ const PASSED_OVER: [&str; 9] = [
 /// Within so many bytes a report says that it is one; and the bytes of all reports.
 const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
+/// Most unreadable reports that the job's log names.
+const NOTES_MAX: usize = 10;
 /// How far the dates of files may be behind the clock: by the kernel's ticks, and where only seconds are kept, as by `tar`.
 const DATES_OFF: Duration = Duration::from_millis(20);
 const COARSE_DATES_OFF: Duration = Duration::from_secs(2);
@@ -93,7 +96,7 @@ pub(super) async fn collect(
     Some(Tested { cases: digest.to_string(), passed: cases.len() as u32 - failed, failed })
 }
 
-/// With what people should know. Blocks.
+/// Reads all reports. Returns their tests, and notes for the job's log. Blocks.
 fn find(
     root: &Dir,
     (mut cases, (store, trees, since)): (Cases, (Option<Store>, Vec<Digest>, SystemTime)),
@@ -107,11 +110,25 @@ fn find(
             meta.modified().is_ok_and(|at| at >= since.checked_sub(off).unwrap_or(since))
         })
     };
-    for path in reports(root).into_iter().filter(is_new) {
+    let size_of =
+        |path: &PathBuf| root.file(path).and_then(|it| it.metadata()).map_or(0, |it| it.len());
+    let mut paths = Vec::from_iter(reports(root).into_iter().filter(is_new));
+    // Oversized reports go last, so that they cannot crowd out the others.
+    paths.sort_by_cached_key(|path| size_of(path) > BYTES_MAX);
+    for path in paths {
+        let mut note = |why: String| {
+            let note = format!("cannot read all test results from `{}`: {why}", path.display());
+            notes.extend((notes.len() < NOTES_MAX).then_some(note));
+        };
+        let is_cut = size_of(&path) > left;
+        if is_cut {
+            note(format!("the job's reports exceed the limit of {} MiB", BYTES_MAX >> 20));
+        }
         let mut bytes = Vec::new();
-        left -=
-            root.file(&path).and_then(|file| file.take(left).read_to_end(&mut bytes)).unwrap_or(0)
-                as u64;
+        match root.file(&path).and_then(|file| file.take(left).read_to_end(&mut bytes)) {
+            Ok(length) => left -= length as u64,
+            Err(error) => note(error.to_string()),
+        }
         // What came with the source is a sample, what was downloaded another job's, and a copy counts once.
         if !brought
             .get_or_insert_with(|| files_of(store.as_ref(), &trees))
@@ -119,14 +136,10 @@ fn find(
         {
             continue;
         }
-        let read = read(&String::from_utf8_lossy(&bytes), &mut |case, around| {
-            cases.add(case, around, secrets)
-        });
-        notes.extend(
-            read.err().filter(|_| notes.len() < 10).map(|why| {
-                format!("cannot read all test results from `{}`: {why}", path.display())
-            }),
-        );
+        let read = read(&decode(&bytes), &mut |case, around| cases.add(case, around, secrets));
+        if !is_cut && let Err(error) = read {
+            note(error.to_string());
+        }
     }
     notes.extend(
         (cases.all.len() >= CASES_MAX)
@@ -193,7 +206,16 @@ fn is_report(root: &Dir, path: &Path) -> bool {
     let mut beginning = Vec::new();
     let read =
         root.file(path).and_then(|file| file.take(BEGINNING_BYTES).read_to_end(&mut beginning));
-    read.is_ok() && String::from_utf8_lossy(&beginning).contains("<testsuite")
+    read.is_ok() && decode(&beginning).contains("<testsuite")
+}
+
+/// Decodes UTF-8 or UTF-16. XML identifies UTF-16 by a byte order mark or by the first `<`.
+fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    match bytes {
+        [0xff, 0xfe, ..] | [b'<', 0, ..] => String::from_utf16le_lossy(bytes).into(),
+        [0xfe, 0xff, ..] | [0, b'<', ..] => String::from_utf16be_lossy(bytes).into(),
+        _ => String::from_utf8_lossy(bytes),
+    }
 }
 
 fn files_of(store: Option<&Store>, trees: &[Digest]) -> HashSet<Digest> {
