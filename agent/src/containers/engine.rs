@@ -36,7 +36,7 @@ pub(super) const JOB: &str = "steading.job";
 /// How long an engine may tell nothing new of an image that it fetches.
 const STALLS_MAX: Duration = Duration::from_secs(120);
 
-/// The same before its first word, where an image of that name is here.
+/// How long to wait for the registry's first response if a local image can be used instead.
 const REFRESH_MAX: Duration = Duration::from_secs(20);
 
 /// How often an image is asked for.
@@ -47,6 +47,9 @@ const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 
 /// How long is waited before it is asked for again.
 const PULL_REST: Duration = Duration::from_secs(2);
+
+/// The component by which Podman identifies itself.
+const PODMAN: &str = "Podman Engine";
 
 /// What an image's digest begins with.
 const DIGEST: &str = "sha256:";
@@ -68,6 +71,9 @@ pub(super) struct Shelf<'a> {
     pub(super) say: Say<'a>,
     /// Whoever runs the agent logs in for its jobs.
     pub(super) has_logins: bool,
+    /// A failed pull is an error even if an earlier pull left a copy. This is off in `stead run`,
+    /// which must work offline.
+    pub(super) refuses_stale: bool,
 }
 
 /// An image that is here, and what it says of its containers.
@@ -140,7 +146,7 @@ pub(super) async fn pull(
     let stands = match pins.image(&image, None).await? {
         Some(stands) => stands,
         None => {
-            refresh(engine, &image, platform, login).await;
+            refresh(engine, &image, platform, login).await?;
             let brought = bring(engine, &image, platform, login).await?;
             // Some engines give one to what was made here, too.
             let Some(digest) = digest_of(&brought, name) else { return Ok(about(image, brought)) };
@@ -155,19 +161,36 @@ pub(super) async fn pull(
     match bring(engine, &pinned, platform, login).await {
         Ok(brought) => Ok(about(pinned, brought)),
         Err(error) if error.class == FailureClass::AgentLost => Err(error),
-        // No registry has it: each job makes its own, and that is the one which it wants.
+        // If each job builds the image itself, no registry has the first job's digest.
         Err(error) => match engine.engine.inspect_image(&image, PLAINLY).await {
-            Ok(made) => {
-                tracing::warn!(
-                    image,
-                    "using a local image that may differ from the one used by the run's first job: \
-                     {error}"
-                );
-                Ok(about(image, made))
+            Ok(local) if may_fall_back(engine, &image, &local).await => {
+                (engine.say)(&format!(
+                    "Using the local copy of {image}, which may differ from the image of the \
+                     run's first job: {error}"
+                ));
+                Ok(about(image, local))
             }
-            Err(_) => Err(error),
+            _ => Err(error),
         },
     }
+}
+
+/// Whether a job may use this local image when the registry does not provide the image. On a farm,
+/// it may only if the image can have been built on this machine.
+async fn may_fall_back(shelf: Shelf<'_>, image: &str, local: &ImageInspect) -> bool {
+    if !shelf.refuses_stale || digest_of(local, tagged(image).0).is_none() {
+        return true;
+    }
+    if let Some(identity) = &local.identity {
+        return identity.pull.as_ref().is_none_or(Vec::is_empty);
+    }
+    // Docker's classic image store has digests only for images of a registry. Its containerd store,
+    // which sets `descriptor`, and Podman also have digests for local builds.
+    let is_podman = async || {
+        let components = shelf.engine.version().await.ok().and_then(|it| it.components);
+        components.iter().flatten().any(|it| it.name == PODMAN)
+    };
+    !shelf.images.has_pulled(image) && (local.descriptor.is_some() || is_podman().await)
 }
 
 /// By which digest a registry has the image of this name.
@@ -185,32 +208,45 @@ fn digest_of(about: &ImageInspect, name: &str) -> Option<String> {
     is_one.then(|| digest.to_owned())
 }
 
-/// Asks the registry what a tag is now, for an image that came from one. What is here does where it
-/// gives none.
+/// Updates the local copy of a tag, if there is one that may have come from a registry.
+///
+/// # Errors
+///
+/// The pull failed, and the local copy may be stale.
 async fn refresh(
-    Shelf { engine, images, say, .. }: Shelf<'_>,
+    shelf @ Shelf { engine, images, say, .. }: Shelf<'_>,
     image: &str,
     platform: &str,
     login: Option<&Login>,
-) {
+) -> Result<(), NotHad> {
     let (name, _) = tagged(image);
-    let Ok(known) = engine.inspect_image(image, PLAINLY).await else { return };
-    if digest_of(&known, name).is_none() {
-        return;
-    }
-    if let Err(error) = create(engine, image, platform, login, REFRESH_MAX).await {
-        // Some engines ask a registry for what was made here, too; nobody logs in for that.
+    let known = match engine.inspect_image(image, PLAINLY).await {
+        Ok(known) if digest_of(&known, name).is_some() => known,
+        Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
+        _ => return Ok(()),
+    };
+    let has_fallback = may_fall_back(shelf, image, &known).await;
+    let silence_max = if has_fallback { REFRESH_MAX } else { STALLS_MAX };
+    for tried in 1.. {
+        let Err(error) = create(engine, image, platform, login, silence_max).await else { break };
+        if !has_fallback {
+            prepare_retry(shelf, image, &error, tried).await?;
+            continue;
+        }
+        // A pull with credentials was expected to work. Without them, the image may be a local build.
         let kind = if login.is_some() { "##[warning]" } else { "" };
-        return say(&format!(
+        say(&format!(
             "{kind}Using the local copy of {image} because the pull failed: {}",
             said(&error)
         ));
+        return Ok(());
     }
     let new = engine.inspect_image(image, PLAINLY).await.ok().and_then(|new| new.id);
     if let Some(old) = known.id.filter(|old| new.as_ref() != Some(old)) {
         images.want(&old, true);
         images.want(image, true);
     }
+    Ok(())
 }
 
 async fn create(
@@ -239,9 +275,9 @@ async fn create(
     Err(Error::RequestTimeoutError)
 }
 
-/// What the engine says of an image, which is pulled unless it is there.
+/// Inspects an image, and pulls it first if it is missing.
 async fn bring(
-    Shelf { engine, images, say, .. }: Shelf<'_>,
+    shelf @ Shelf { engine, images, say, .. }: Shelf<'_>,
     image: &str,
     platform: &str,
     login: Option<&Login>,
@@ -260,20 +296,36 @@ async fn bring(
             }
             Err(_) => say(&format!("Pulling {image}")),
         }
-        match create(engine, image, platform, login, STALLS_MAX).await {
-            // It is asked for once more.
-            Ok(()) => (),
-            Err(error)
-                if tried < PULLS_MAX
-                    && error.to_string().contains(FULL)
-                    && images.remove_oldest(engine).await => {}
-            Err(error) if is_final(&error) || tried == PULLS_MAX => {
-                return Err(failed(image, &error));
-            }
-            Err(_) => tokio::time::sleep(PULL_REST).await,
+        if let Err(error) = create(engine, image, platform, login, STALLS_MAX).await {
+            prepare_retry(shelf, image, &error, tried).await?;
         }
     }
     unreachable!("the last try returns")
+}
+
+/// Frees disk space or waits after the failure of pull number `tried`.
+///
+/// # Errors
+///
+/// Another pull would not help, or this was the last one.
+async fn prepare_retry(
+    shelf: Shelf<'_>,
+    image: &str,
+    error: &Error,
+    tried: u32,
+) -> Result<(), NotHad> {
+    let is_last = tried >= PULLS_MAX;
+    if !is_last
+        && error.to_string().contains(FULL)
+        && shelf.images.remove_oldest(shelf.engine).await
+    {
+        return Ok(());
+    }
+    if is_last || is_final(error) {
+        return Err(failed(image, error));
+    }
+    tokio::time::sleep(PULL_REST).await;
+    Ok(())
 }
 
 fn failed(image: &str, error: &Error) -> NotHad {

@@ -27,10 +27,19 @@ impl Images {
         Self { dir: data_dir.join("images") }
     }
 
+    /// Whether this agent has pulled an image of this name.
+    pub(super) fn has_pulled(&self, image: &str) -> bool {
+        self.note_of(image).exists()
+    }
+
+    fn note_of(&self, image: &str) -> PathBuf {
+        self.dir.join(blake3::hash(image.as_bytes()).to_hex().as_str())
+    }
+
     /// Notes that a job wants an image. Without a note it stays, which harms less than a job that
     /// fails.
     pub(super) fn want(&self, image: &str, is_pulled: bool) {
-        let path = self.dir.join(blake3::hash(image.as_bytes()).to_hex().as_str());
+        let path = self.note_of(image);
         if !is_pulled && !path.exists() {
             return;
         }

@@ -444,7 +444,10 @@ impl JobContainers {
             Some(own) => &own.images,
             None => &self.containers()?.0.images,
         };
-        Ok(Shelf { engine, images, say, has_logins: self.own.is_none() })
+        // A job's own engine starts empty, so its images cannot be stale.
+        let refuses_stale = self.own.is_none()
+            && self.containers()?.0.machine.as_ref().is_some_and(|machine| machine.is_watched);
+        Ok(Shelf { engine, images, say, has_logins: self.own.is_none(), refuses_stale })
     }
 
     /// Ends them with all that runs there, and leaves the job's files to whoever runs this agent.

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::containers::{Engine, IMAGE, WAIT, engine};
-use crate::support::Place;
+use crate::containers::{Engine, IMAGE, WAIT, engine, root};
+use crate::support::{Place, registry};
 
 /// How long a lease may take to end, and its job to begin elsewhere.
 pub(crate) const ELSEWHERE: Duration = Duration::from_secs(90);
@@ -54,6 +54,30 @@ fn the_coordinator_is_killed() {
         farm.coordinator = coordinator(&farm.place, &farm.endpoint);
         farm.ends(1);
     });
+}
+
+#[test]
+fn a_farm_does_not_use_a_stale_image_when_the_registry_refuses() {
+    let Some(engine) = engine() else { return };
+    // The machine has a pulled copy of a tag that the registry does not serve.
+    let name = format!("{}/it", registry::serve(root().path()));
+    let (served, stale) = (format!("{name}:1"), format!("{name}:stale"));
+    said(&engine, &["pull", &served]);
+    said(&engine, &["tag", &served, &stale]);
+    let place = Place::empty();
+    let endpoint = format!("unix:{}/s", place.path().display());
+    let farm = [coordinator(&place, &endpoint), agent(&engine, &place, &endpoint, "one")];
+    let container = format!("container: '{stale}'");
+    let local = engine.run_with(&place, &container, "- run: 'true'").output().unwrap();
+    let submit = ["submit", "ci.yml", "--source", "src", "--wait", "--coordinator", &endpoint];
+    let submitted = place.run(&submit);
+    for mut child in farm.into_iter().rev() {
+        kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGTERM).unwrap();
+        child.wait().unwrap();
+    }
+    said(&engine, &["rmi", &served, &stale]);
+    submitted.ended(1).said(&format!("cannot pull image `{stale}`"));
+    crate::support::Said::of(local).ended(0).said("Using the local copy");
 }
 
 /// Loses something while the job runs, beside what others have on the engine.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde_json::json;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const UNKNOWN: &str = r#"{"errors": [{"code": "MANIFEST_UNKNOWN", "message": "unknown"}]}"#;
 
 /// Serves a folder as the image `it:1`, until the test's process ends. Returns its address.
 pub fn serve(root: &Path) -> String {
@@ -60,7 +61,7 @@ fn answer(mut asked: TcpStream, known: &BTreeMap<String, Vec<u8>>, manifest: &st
     let (status, body) = match known.get(digest) {
         Some(bytes) => ("200 OK", &bytes[..]),
         None if path == "/v2/" => ("200 OK", &b"{}"[..]),
-        None => ("404 Not Found", &b"{}"[..]),
+        None => ("404 Not Found", UNKNOWN.as_bytes()),
     };
     let kind = if digest == manifest { MANIFEST } else { "application/octet-stream" };
     let length = body.len();
