@@ -14,6 +14,9 @@ use crate::agents::Agents;
 /// seconds.
 const AWAY_S_MAX: u64 = 60;
 
+/// The tree of a pin that has no files in the blob store.
+const NO_TREE: Digest = Digest { hash: [0; 32], size: 0 };
+
 /// One commit of an action's repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Commit {
@@ -57,6 +60,23 @@ impl Pins {
         Ok(self.call(request).await?.map(|stands| stands.tree))
     }
 
+    /// The first value that any job of the run recorded under this name. Records `value` if there is
+    /// none yet.
+    pub(crate) async fn first(
+        &self,
+        name: &str,
+        value: Option<blake3::Hash>,
+    ) -> Result<Option<blake3::Hash>, Status> {
+        let stands = match value {
+            Some(value) => {
+                Some(self.say(name, Commit { id: value.to_string(), tree: NO_TREE }).await?)
+            }
+            None => self.ask(name).await?,
+        };
+        let value = stands.map(|stands| stands.id.parse()).transpose();
+        value.map_err(|error| Status::internal(format!("invalid pinned value: {error}")))
+    }
+
     /// The digest, `sha256:…`, that an image has in this run: what was `found`, unless another job
     /// was first.
     pub(crate) async fn image(
@@ -68,7 +88,7 @@ impl Pins {
         let stands = match found.and_then(|digest| digest.strip_prefix("sha256:")) {
             Some(id) => {
                 // Its files are the engine's.
-                let found = Commit { id: id.to_owned(), tree: Digest { hash: [0; 32], size: 0 } };
+                let found = Commit { id: id.to_owned(), tree: NO_TREE };
                 self.say(&image, found).await.map(Some)
             }
             None => self.ask(&image).await,

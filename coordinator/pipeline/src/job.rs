@@ -112,6 +112,26 @@ pub struct Callers {
     pub legs: String,
 }
 
+/// A job's place in one matrix. `steading/split` uses it to find the jobs that share a suite.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MatrixPosition {
+    /// The job's `strategy.job-index`.
+    pub index: usize,
+    /// The variables whose value differs between jobs. Variables that `include` adds to existing
+    /// combinations do not count.
+    pub axes: Vec<MatrixAxis>,
+}
+
+/// A matrix variable, and the group of jobs that differ from a given job only in this variable.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MatrixAxis {
+    pub name: String,
+    /// The index of the group's first job, which identifies the group.
+    pub first: usize,
+    /// The size of the group, including the given job.
+    pub jobs: usize,
+}
+
 /// One job for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobSpec {
@@ -125,6 +145,10 @@ pub struct JobSpec {
     /// Of a called pipeline: what tells its callers from others, also in the next run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub callers: Option<Callers>,
+    /// The job's place in the matrices of its calling jobs, outermost first, and then in its own.
+    /// Matrices with a single combination are omitted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub matrices: Vec<MatrixPosition>,
     /// Root `Directory` of the source in the CAS, `HASH/SIZE`.
     pub source: String,
     /// What a checkout makes a `.git` of, likewise; empty where there is nothing.

@@ -1,13 +1,20 @@
 //! `strategy.matrix`: the combinations of its vectors, without what `exclude`
 //! takes away, and with what `include` adds.
 
-use steading_model::limits::MATRIX_LEGS_MAX;
+use std::collections::BTreeMap;
+
+use steading_model::limits::{MATRIX_LEGS_MAX, NAME_BYTES_MAX, head};
 
 use crate::expression::{Object, Value, loosely_equal};
+use crate::job::{MatrixAxis, MatrixPosition};
 
 /// Most keys that one combination may have, so that combinations are small whatever they are
 /// made of.
 const KEYS_MAX: usize = 256;
+
+/// Most axes that a job's specification describes. In a matrix with more, each job is a group of its
+/// own, so `steading/split` refuses to divide a suite among them.
+const AXES_MAX: usize = 16;
 
 /// Most combinations before `exclude` takes some away.
 const PRODUCT_MAX: usize = 4 * MATRIX_LEGS_MAX;
@@ -105,6 +112,54 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     }
     add_included(&mut legs, &vectors, &include)?;
     Ok(legs)
+}
+
+/// The place of each combination among the others. Empty if there is only one.
+pub(super) fn positions(all: &[Combination]) -> Vec<MatrixPosition> {
+    if all.len() < 2 {
+        return Vec::new();
+    }
+    let names = all.iter().flat_map(|it| &it.entries[..it.named]).map(|it| it.0.to_lowercase());
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    names.dedup();
+    // Each value is replaced by the index of the first combination that has it.
+    let has_too_many_names = names.len() > KEYS_MAX;
+    let columns = names.into_iter().take(KEYS_MAX).map(|name| {
+        let column =
+            first_equal(all.iter().map(|it| it.get(&name).map(|it| it.to_json().to_string())));
+        (name, column)
+    });
+    let mut columns = Vec::from_iter(columns.filter(|(_, column)| column.iter().any(|it| *it > 0)));
+    if columns.is_empty() {
+        // The combinations are all equal, and form one group.
+        columns.push((all[0].entries[0].0.clone(), vec![0; all.len()]));
+    }
+    let mut positions =
+        Vec::from_iter((0..all.len()).map(|index| MatrixPosition { index, axes: Vec::new() }));
+    let is_ambiguous = has_too_many_names || columns.len() > AXES_MAX;
+    for (name, _) in columns.iter().take(AXES_MAX) {
+        let others = columns.iter().filter(|it| it.0 != *name);
+        let firsts = match is_ambiguous {
+            true => Vec::from_iter(0..all.len()),
+            false => first_equal(
+                (0..all.len()).map(|at| Vec::from_iter(others.clone().map(|it| it.1[at]))),
+            ),
+        };
+        let mut sizes = vec![0; all.len()];
+        firsts.iter().for_each(|first| sizes[*first] += 1);
+        for (position, first) in positions.iter_mut().zip(firsts) {
+            let name = head(name, NAME_BYTES_MAX).to_owned();
+            position.axes.push(MatrixAxis { name, first, jobs: sizes[first] });
+        }
+    }
+    positions
+}
+
+/// For each item, the index of the first item that equals it.
+fn first_equal<T: Ord>(items: impl Iterator<Item = T>) -> Vec<usize> {
+    let mut firsts = BTreeMap::new();
+    items.enumerate().map(|(at, item)| *firsts.entry(item).or_insert(at)).collect()
 }
 
 const fn describe(value: &Value) -> &'static str {

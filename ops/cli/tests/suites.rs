@@ -79,8 +79,82 @@ fn each_caller_has_its_own_deal_and_its_own_last_run() {
         format!("on: push\njobs:\n  one: {{{call}, with: {{os: a}}}}\n  two: {{{call}, name: Two, with: {{os: b}}, needs: one}}\n"),
     );
     let said = place.run(&["run", "-v"]).ended(0).to_string();
-    assert!(
-        !said.contains("cache miss") && !said.contains("split a different list of tests"),
-        "{said}"
+    assert!(!said.contains("cache miss"), "{said}");
+}
+
+/// A job that splits four tests, and prints `ran DB:TEST` for each test of its shard.
+fn split_job(matrix: &str, with: &str) -> String {
+    format!(
+        "runs-on: host\n    strategy: {{fail-fast: false{matrix}}}\n    steps:\n      \
+         - {{id: s, uses: steading/split@v1, with: {{names: \"a\\nb\\nc\\nd${{{{ matrix.more }}}}\", {with}}}}}\n      \
+         - run: for t in ${{{{ steps.s.outputs.tests }}}}; do echo ran ${{{{ matrix.db }}}}:$t; done\n"
+    )
+}
+
+const BY_SHARD: &str = "index: '${{ matrix.shard }}', total: 2";
+
+#[test]
+fn a_split_that_would_leave_tests_out_fails() {
+    let place = Place::empty();
+    let two_axes = ", matrix: {db: [x, y], shard: [0, 1]}";
+    let by_job = "index: '${{ strategy.job-index }}', total: 4";
+    let cases = [
+        (two_axes, "", "more than one axis (`db`, `shard`)"),
+        (", matrix: {db: [x], shard: [0, 1], include: [{db: y}]}", "", "more than one axis"),
+        (two_axes, by_job, "are not as many as `total`"),
+        (
+            ", matrix: {db: [x, y], shard: [0, 1], exclude: [{db: y, shard: 1}]}",
+            BY_SHARD,
+            "as many",
+        ),
+        (", matrix: {shard: [0, 1]}", "total: 3", "are not as many as `total`"),
+        (", matrix: {shard: [0, 1]}", "index: 1", "do not all have a different `index`"),
+        (", matrix: {more: [1, 2]}", "", "have different lists of tests"),
+        ("", "index: 0, total: 2", "the job has no matrix"),
+    ];
+    for (matrix, with, why) in cases {
+        place.write("p.yml", format!("on: push\njobs:\n  t:\n    {}", split_job(matrix, with)));
+        place.run(&["run", "p.yml", "-v"]).ended(1).said(why);
+    }
+}
+
+#[test]
+fn every_group_of_shards_runs_each_test_once() {
+    let place = Place::empty();
+    let by_caller = split_job(", matrix: {db: [called]}", "index: '${{ inputs.os }}', total: 2");
+    let (head, _) = CALLED.split_once("runs-on").unwrap();
+    place.write(".github/workflows/lib.yml", format!("{head}{by_caller}"));
+    // The list differs between the groups, and `include` adds a variable to existing jobs.
+    let matrix = ", matrix: {db: [x, y], shard: [0, 1], include: [{db: y, more: 2}, {shard: 0, lint: true}]}";
+    place.write(
+        ".github/workflows/ci.yml",
+        format!(
+            "on: push\njobs:\n  t:\n    {}  c:\n    uses: ./.github/workflows/lib.yml\n    \
+             strategy: {{matrix: {{shard: ['0', '1']}}}}\n    with: {{os: '${{{{ matrix.shard }}}}'}}\n",
+            split_job(matrix, BY_SHARD)
+        ),
     );
+    let said = place.run(&["run", "-v"]).ended(0).to_string();
+    let mut ran = Vec::from_iter(said.lines().filter_map(|it| Some(it.split_once("| ran ")?.1)));
+    ran.sort_unstable();
+    let all = "called:a called:b called:c called:d x:a x:b x:c x:d y:a y:b y:c y:d2";
+    assert_eq!(ran.join(" "), all, "{said}");
+}
+
+#[test]
+fn reports_in_utf16_are_read_and_an_oversized_report_is_named() {
+    let place = Place::empty();
+    let script = r#"|
+          report() { echo "<?xml version='1.0' encoding='UTF-16'?><testsuite><testcase name='é$1'><failure/></testcase></testsuite>"; }
+          for it in UTF-16 UTF-16LE UTF-16BE; do report $it | iconv -f UTF-8 -t $it >$it.xml; done
+          echo '<testsuite><testcase name="early"/><testcase name="cut"><system-out>' >0.xml; truncate -s 257M 0.xml"#;
+    place.write(
+        "p.yml",
+        format!("on: push\njobs:\n  t:\n    runs-on: host\n    steps:\n      - run: {script}\n"),
+    );
+    let said = place.run(&["run", "p.yml", "-v"]).ended(0);
+    let report = report(&place);
+    assert_eq!([&report["passed"], &report["failures"]], [1, 3], "{report}");
+    assert_eq!(report["failed"][0]["name"], "éUTF-16");
+    said.said("`./0.xml`: the job's reports exceed the limit of 256 MiB");
 }

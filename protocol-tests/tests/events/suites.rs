@@ -103,7 +103,7 @@ fn a_test_that_fails_one_time_in_five_is_flaky_after_ten_runs_and_one_that_a_com
     assert!(site.say("tests --project web --ref other").starts_with("no test results found"));
 }
 
-/// Its legs' lists differ in one name, and it deals to more legs than there are. Its first attempt cannot load a file.
+/// A job with unusual reports and file locations. Its first attempt cannot load a test file.
 const ODD: &str = r#"
 on: push
 jobs:
@@ -112,7 +112,6 @@ jobs:
     strategy: {fail-fast: false, matrix: {leg: [1, 2]}}
     steps:
       - {uses: actions/checkout@v4, with: {path: in}}
-      - {uses: steading/split@v1, with: {names: "a\nb${{ matrix.leg }}", total: 3}}
       - {uses: github/codeql-action/upload-sarif@v3, with: {sarif_file: in}}
       - run: |
           echo "::warning file=$PWD/in/a.c,line=1::said"
@@ -126,7 +125,7 @@ jobs:
 "#;
 
 #[test]
-fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
+fn odd_reports_and_places_come_out_as_they_are_meant() {
     let site = Site::start(1);
     let sarif = r#"{"runs": [{"results": [{"message": {"text": "found"}, "locations": [{"physicalLocation":
         {"artifactLocation": {"uri": "a.c"}, "region": {"startLine": 1}}}]}]}]}"#;
@@ -135,12 +134,7 @@ fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
         &[("a.c", "int a;"), ("deep.sarif/lint.sarif", sarif), ("deep.sarif/log", "")],
         "",
     );
-    let (log, json) = (site.say(&format!("logs {run}")), site.json());
-    assert!(
-        log.contains("split a different list of tests")
-            && log.contains("the matrix has only 2 jobs"),
-        "{log}"
-    );
+    let json = site.json();
     let view = json(&format!("/runs/{run}"));
     let all = view["annotations"]["annotations"].as_array().unwrap();
     let placed =

@@ -1,19 +1,21 @@
-//! `steading/split`: deals a suite to the legs of a matrix, by the times that earlier runs recorded.
+//! `steading/split` divides a test suite among matrix jobs, by the times that earlier runs recorded.
 //!
-//! Legs begin at different times, and times change meanwhile: legs that dealt by themselves would leave tests out. So
-//! the first deal stands for the run, as an action's commit does, for all legs and retries that have the same list.
-//! A leg that cannot have it fails.
+//! Jobs start at different times, and the recorded times can change in between. The first job's
+//! split is therefore pinned for the run, and all jobs and retries with the same list reuse it.
+//! `coverage.rs` fails the step if the jobs together would leave tests out.
+
+mod coverage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::Context as _;
-use steading_cas::hash::digest_of;
 use steading_cas::tree::{self, Entry, Patterns};
 use steading_cas::{Dir, Kind};
-use steading_model::{Digest, DigestFunction, FailureClass};
+use steading_model::{Digest, FailureClass};
 use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 
+use self::coverage::{Shard, find_gap, strategy};
 use super::super::Host;
 use super::super::end::StepEnd;
 use super::super::given::Work;
@@ -30,7 +32,7 @@ const ENTRIES_MAX: usize = 1_000_000;
 const LEGS_MAX: usize = 256;
 
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
-    let Work { state, host, output, .. } = work;
+    let Work { state, host, output, given, .. } = work;
     let wrong = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
     if state.spec.hired.is_some() {
         return Err(wrong(
@@ -38,13 +40,21 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
              the same Steading run",
         ));
     }
-    let number = |name: &str, usual: u64| match input(with, name) {
+    let matrices = coverage::matrices(state.spec);
+    let own_matrix = matrices.last().filter(|_| strategy(state.spec, "job-total", 1) > 1);
+    if let Some([one, other, ..]) = own_matrix.map(|it| &it.axes[..])
+        && (input(with, "index").is_none() || input(with, "total").is_none())
+    {
+        return Err(wrong(&format!(
+            "the matrix has more than one axis (`{}`, `{}`), so `index` and `total` are required; \
+             set `index` to the variable that numbers the shards from 0, and `total` to the number \
+             of shards",
+            one.name, other.name
+        )));
+    }
+    let number = |name: &str, default: usize| match input(with, name) {
         Some(text) => text.parse().ok(),
-        None => Some(
-            state.spec.contexts["strategy"][format!("job-{name}")]
-                .as_f64()
-                .map_or(usual as usize, |it| it as usize),
-        ),
+        None => Some(strategy(state.spec, &format!("job-{name}"), default)),
     };
     let (index, total) = number("index", 0)
         .zip(number("total", 1))
@@ -54,15 +64,6 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
                 "`total` must be between 1 and {LEGS_MAX}, and `index` between 0 and `total` - 1"
             ))
         })?;
-    if let Some(legs) = state.spec.contexts["strategy"]["job-total"]
-        .as_f64()
-        .filter(|it| (2.0..total as f64).contains(it))
-    {
-        output.warning(&format!(
-            "`total` is {total}, but the matrix has only {legs} jobs; some tests will not run \
-             unless other jobs run the remaining shards"
-        ));
-    }
     let lines = |name| {
         input(with, name).unwrap_or_default().lines().map(str::trim).filter(|it| !it.is_empty())
     };
@@ -86,11 +87,28 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         )));
     }
     let items = Vec::from_iter(items);
-    let legs = Box::pin(standing(state, host, (&items, total), output)).await;
-    let legs = legs.map_err(|error| StepEnd {
-        class: Some(FailureClass::Cache),
-        ..wrong(&format!("{error:#}"))
-    })?;
+    let unavailable = |why: &str| StepEnd { class: Some(FailureClass::Cache), ..wrong(why) };
+    let pins = Pins { agents: host.agents.clone(), lease: host.lease };
+    let step = format!(
+        "{:?}",
+        (
+            state.spec.callers.as_ref().map(|it| &it.jobs),
+            &state.spec.key,
+            state.scope.within.as_ref().map(|it| (&it.step, it.depth)),
+            &given.step.id,
+        )
+    );
+    let shard =
+        Shard { step: &step, index, total, list: blake3::hash(items.join("\n").as_bytes()) };
+    let gap = Box::pin(find_gap(&pins, &matrices, &shard)).await;
+    if let Some(gap) = gap.map_err(|status| unavailable(status.message()))? {
+        return Err(wrong(&format!(
+            "some tests would not run with `index: {index}` and `total: {total}`: {gap}; give every \
+             shard one matrix job and the same list of tests, then start a new run"
+        )));
+    }
+    let legs = Box::pin(standing(state, host, &pins, (&items, &shard), output)).await;
+    let legs = legs.map_err(|error| unavailable(&format!("{error:#}")))?;
     let own: Vec<&str> =
         items.iter().zip(legs).filter(|it| it.1 == index).map(|it| it.0.as_str()).collect();
     output.line(&format!(
@@ -130,20 +148,18 @@ pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<Strin
     Ok(found)
 }
 
-/// The leg of each item, as the run has it.
+/// The shard of each item, according to the split that is pinned for the run.
 async fn standing(
     state: &JobState<'_>,
     host: &Host<'_>,
-    (items, total): (&[String], usize),
+    pins: &Pins,
+    (items, shard): (&[String], &Shard<'_>),
     output: &mut StepOutput,
 ) -> anyhow::Result<Vec<usize>> {
     let blobs = host.blobs.keeping().insisting();
     let store = blobs.local().cloned().context("this agent has no local blob store")?;
-    let list = digest_of(DigestFunction::Blake3, items.join("\n").as_bytes()).hash_hex();
-    let (pins, name) = (
-        Pins { agents: host.agents.clone(), lease: host.lease },
-        format!("steading/split {total} {list}"),
-    );
+    let (total, list) = (shard.total, shard.list.to_string());
+    let name = format!("steading/split {total} {list}");
     let root = match pins.tree(&name, None).await? {
         Some(root) => root,
         None => {
@@ -162,14 +178,6 @@ async fn standing(
                 .context("the coordinators do not support test splitting; upgrade them")?
         }
     };
-    let job =
-        format!("{}{}", state.spec.key, state.spec.callers.as_ref().map_or("", |it| &it.jobs));
-    if pins.tree(&format!("steading/split {total} of {job}"), Some(root)).await? != Some(root) {
-        output.warning(
-            "another job in this matrix split a different list of tests; unless that is \
-             intended, some tests will run twice and others will not run",
-        );
-    }
     let _here = blobs
         .fetch_tree(&root)
         .await

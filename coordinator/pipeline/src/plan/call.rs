@@ -269,6 +269,7 @@ impl<'a> Planner<'a> {
             }
             let mut callee =
                 self.of_called(&call.pipeline, self.inputs_of(call, &contexts)?, within);
+            callee.matrices.extend(spread.positions.get(leg as usize).cloned());
             let callers = job.concurrency.as_ref().map(|it| self.group(it, &contexts));
             let own = call.pipeline.concurrency.as_ref();
             let own = own.map(|it| callee.group(it, &callee.contexts(&Value::Null)));

@@ -6,7 +6,7 @@ use super::{PlannedJob, Verdict};
 use crate::expression::template::{has_expression, is_insert};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::OWN_LABELS;
-use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, PARTS_LABEL, Text};
+use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, MatrixPosition, PARTS_LABEL, Text};
 use crate::matrix::{self, Combination};
 use crate::pipeline::{Defaults, Job, Node, Strategy};
 
@@ -27,6 +27,8 @@ pub(super) struct Spread {
     /// 0 is no bound.
     pub(super) max_parallel: u32,
     pub(super) has_matrix: bool,
+    /// By `strategy.job-index`. Empty if there is only one leg.
+    pub(super) positions: Vec<MatrixPosition>,
 }
 
 impl<'a> Planner<'a> {
@@ -37,16 +39,19 @@ impl<'a> Planner<'a> {
         contexts: &Contexts,
         needs: &Value,
     ) -> Result<Vec<PlannedJob>, String> {
-        let Spread { legs, fail_fast, max_parallel, has_matrix } = self.spread(job, contexts)?;
-        let legs = match self.wanted_legs.wanted(job, legs, |(_, matrix)| matrix.as_ref()) {
+        let Spread { legs, fail_fast, max_parallel, has_matrix, positions } =
+            self.spread(job, contexts)?;
+        let legs = Vec::from_iter(legs.into_iter().enumerate());
+        let legs = match self.wanted_legs.wanted(job, legs, |(_, (_, matrix))| matrix.as_ref()) {
             Ok(legs) => legs,
             Err(verdict) => return Ok(vec![self.decided(job, verdict)]),
         };
         self.ledger.check_room(legs.len())?;
         let alike = self.alike(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);
-        legs.map(|((strategy, matrix), leg)| {
-            let mut planned = self.leg(job, contexts, &alike, strategy, matrix.as_ref())?;
+        legs.map(|((index, (strategy, matrix)), leg)| {
+            let mut planned =
+                self.leg(job, contexts, &alike, strategy, matrix.as_ref(), positions.get(*index))?;
             self.ledger.add_bytes(planned.bytes())?;
             planned.leg = leg;
             planned.fail_fast = fail_fast && has_matrix;
@@ -87,6 +92,7 @@ impl<'a> Planner<'a> {
         let max_parallel =
             self.number("max-parallel", &strategy.max_parallel, contexts)?.map(whole);
         let has_matrix = combinations.is_some();
+        let positions = matrix::positions(combinations.as_deref().unwrap_or_default());
         let matrices: Vec<Option<Combination>> = match combinations {
             Some(combinations) => combinations.into_iter().map(Some).collect(),
             None => vec![None],
@@ -103,7 +109,7 @@ impl<'a> Planner<'a> {
             (Value::object(context), matrix)
         });
         let max_parallel = max_parallel.unwrap_or(0);
-        Ok(Spread { legs: legs.collect(), fail_fast, max_parallel, has_matrix })
+        Ok(Spread { legs: legs.collect(), fail_fast, max_parallel, has_matrix, positions })
     }
 
     fn leg(
@@ -113,6 +119,7 @@ impl<'a> Planner<'a> {
         alike: &Alike,
         strategy: &Value,
         matrix: Option<&Combination>,
+        position: Option<&MatrixPosition>,
     ) -> Result<PlannedJob, String> {
         let matrix_context = matrix.map_or(Value::Null, Combination::context);
         let mut contexts = contexts.clone();
@@ -158,6 +165,7 @@ impl<'a> Planner<'a> {
             key: job.key.clone(),
             name: name.clone(),
             callers: self.within.callers.clone(),
+            matrices: self.matrices.iter().chain(position).cloned().collect(),
             source: self.submission.source.to_owned(),
             git: self.submission.git.to_owned(),
             contexts: serde_json::json!({

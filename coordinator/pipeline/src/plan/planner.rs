@@ -12,7 +12,7 @@ use super::part::Legs;
 use super::{Alone, Group, PlannedJob, Site, Submission, Verdict};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
-use crate::job::{Callers, SecretScope, Text};
+use crate::job::{Callers, MatrixPosition, SecretScope, Text};
 use crate::pipeline::{Job, Pipeline};
 use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
 
@@ -24,6 +24,8 @@ pub(super) struct Planner<'a> {
     pub(super) submission: &'a Submission<'a>,
     pub(super) pipeline: &'a Pipeline,
     pub(super) within: Within,
+    /// The places of the calling jobs in their matrices, outermost first.
+    pub(super) matrices: Vec<MatrixPosition>,
     pub(super) github: Value,
     pub(super) inputs: Value,
     pub(super) inputs_of_run: Value,
@@ -96,6 +98,7 @@ impl<'a> Planner<'a> {
             submission,
             pipeline: submission.pipeline,
             within: Within::default(),
+            matrices: Vec::new(),
             github,
             inputs: inputs.clone(),
             inputs_of_run: inputs,
@@ -112,6 +115,7 @@ impl<'a> Planner<'a> {
             submission: self.submission,
             pipeline,
             within,
+            matrices: self.matrices.clone(),
             github: self.github.clone(),
             inputs,
             inputs_of_run: self.inputs_of_run.clone(),
