@@ -429,7 +429,7 @@ pub(crate) type AsideKey = (RunId, String, JobId);
 pub(crate) struct SetAside {
     /// None where it has no spec.
     pub(crate) name: Option<String>,
-    /// By their numbers; the last one is always among them.
+    /// By attempt number, always including the last attempt. Empty if the job failed without one.
     pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
 }
 

@@ -94,11 +94,12 @@ async fn print_run(
                 && (args.attempt.is_some() || job.conclusion() != v1::Conclusion::Skipped)
                 || job.attempt == 0 && args.follow && !is_done(job)
         };
-        if let [job] = wanted[..]
-            && job.attempt > 0
-            && !has_run(&job)
+        if let Some(job) = wanted.iter().find(|job| job.attempt > 0)
+            && !wanted.iter().any(has_run)
+            && !(several && may_grow)
         {
-            let (name, attempt) = (clean(&job.name), job.attempt);
+            let name = named.filter(|_| several).unwrap_or(&job.name);
+            let (name, attempt) = (clean(name), job.attempt);
             out::tell(format!(
                 "note: `{name}` was skipped in the retry; for its earlier log, pass \
                  `--attempt {attempt}`\n"

@@ -144,7 +144,8 @@ fn a_matrix_or_call_that_a_retry_skips_keeps_its_earlier_logs() {
     );
     place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
     retry(&place).ended(0);
-    let logs = place.run(&["logs", "run-1", "--data-dir", "data"]).ended(0);
+    place.run(&["logs", "run-1", "legs", "--data-dir", "data"]).ended(0).said("pass `--attempt 1`");
+    let logs = place.run(&["logs", "run-1", "--attempt", "1", "--data-dir", "data"]).ended(0);
     logs.said("from leg 1").said("from leg 2").said("from the call");
 }
 
