@@ -1,12 +1,13 @@
 //! Lets a restored farm shut down the original farm, whose coordinators may come back.
 //!
-//! A takeover happens only on request. If every restore took over, a restore drill that names the
-//! production object store would shut down the production farm.
+//! A restored farm takes over when it is resumed, because only then can it run the old farm's jobs.
+//! If the restore itself took over, a restore drill that names the production object store would
+//! shut down the production farm. A drill that also runs jobs resumes with `--keep-old-farm`.
 //!
 //! # Protocol
 //!
-//! 1. `stead restore --take-over` writes the object `taken-over/OLD`, where `OLD` is the old
-//!    cluster's ID. The object contains the new cluster's ID.
+//! 1. `stead cluster resume` or `stead restore --take-over` writes the object `taken-over/OLD`, where
+//!    `OLD` is the old cluster's ID. The object contains the new cluster's ID.
 //! 2. If that object already names another cluster, for example because one backup was restored
 //!    twice, that cluster is taken over too. So is every cluster that continued from the old one
 //!    without a takeover, as after `stead recover`.
@@ -31,29 +32,44 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Clusters that are followed from one to the next.
 const CHAIN_MAX: usize = 1_000;
 
-/// Ends the cluster `old`, and whichever went on from it before `new`.
+/// Time for a coordinator to exit once it has seen the takeover.
+const EXIT: Duration = Duration::from_secs(2);
+
+/// Stops the cluster `old`, and every cluster other than `new` that continued from it.
 ///
 /// # Errors
 ///
-/// [`OriginError`]; it may be done again.
+/// [`OriginError`]. The call can be repeated.
 pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(), OriginError> {
-    let mut chain = vec![old.to_owned()];
-    while let Some(last) = chain.last().filter(|_| chain.len() < CHAIN_MAX)
-        && let Some(next) = successor(origin, last).await?
-    {
-        chain.push(next);
-    }
-    for it in origin.list_objects(&["clusters"]).await? {
-        let goes_on =
-            lineage(origin, &it.name).await?.iter().any(|earlier| chain.contains(earlier));
-        if goes_on && it.name != new && !chain.contains(&it.name) {
-            chain.push(it.name);
+    mark(origin, &continuations(origin, old, new).await?, new).await
+}
+
+/// The clusters that can still run the jobs of the restored cluster `own`: the cluster of its backup
+/// and that cluster's other continuations, unless they were taken over.
+///
+/// # Errors
+///
+/// [`OriginError`].
+pub(crate) async fn rivals(origin: &Origin, own: &str) -> Result<Vec<String>, OriginError> {
+    let mut rivals = Vec::new();
+    if let Some(old) = lineage(origin, own).await?.get(1) {
+        for cluster in continuations(origin, old, own).await? {
+            if origin.is_adopted(&cluster).await? && successor(origin, &cluster).await?.is_none() {
+                rivals.push(cluster);
+            }
         }
     }
-    // The last one first: who is cut off halfway has lost the way to none.
-    for cluster in chain.iter().rev() {
-        origin.put_object(&[FOLDER, cluster], format!("{new}\n").into()).await?;
-    }
+    Ok(rivals)
+}
+
+/// Takes over from `rivals`, and waits until their coordinators have had time to exit.
+///
+/// # Errors
+///
+/// [`OriginError`]. The call can be repeated.
+pub(crate) async fn stop(origin: &Origin, rivals: &[String], own: &str) -> Result<(), OriginError> {
+    mark(origin, rivals, own).await?;
+    tokio::time::sleep(PERIOD + EXIT).await;
     Ok(())
 }
 
@@ -90,6 +106,33 @@ pub(crate) async fn successor(
 ) -> Result<Option<String>, OriginError> {
     let named = origin.object(&[FOLDER, cluster]).await?;
     Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
+}
+
+/// The cluster `old` and the clusters other than `new` that continued from it, in order.
+async fn continuations(origin: &Origin, old: &str, new: &str) -> Result<Vec<String>, OriginError> {
+    let mut chain = vec![old.to_owned()];
+    while let Some(last) = chain.last().filter(|_| chain.len() < CHAIN_MAX)
+        && let Some(next) = successor(origin, last).await?
+    {
+        chain.push(next);
+    }
+    for it in origin.list_objects(&["clusters"]).await? {
+        let goes_on =
+            lineage(origin, &it.name).await?.iter().any(|earlier| chain.contains(earlier));
+        if goes_on && !chain.contains(&it.name) {
+            chain.push(it.name);
+        }
+    }
+    chain.retain(|cluster| cluster != new);
+    Ok(chain)
+}
+
+async fn mark(origin: &Origin, clusters: &[String], new: &str) -> Result<(), OriginError> {
+    // In reverse order, so that an interrupted call leaves the rest of the chain reachable.
+    for cluster in clusters.iter().rev() {
+        origin.put_object(&[FOLDER, cluster], format!("{new}\n").into()).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -124,7 +124,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     // It may be a drill.
     said(&new, &["explain", &long], "until an admin runs `stead cluster resume`");
     assert!(new.stead(&["status"]).contains("`stead cluster resume --co"));
-    said(&new, &["cluster", "resume"], "jobs can start now");
+    said(&new, &["cluster", "resume", "--keep-old-farm"], "jobs can start now");
 
     // What ran when the backup was taken begins again, and everything ends well.
     wait_for_lines(&old.farm().dir().join("started"), 2);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use steading_cas::Origin;
 use steading_core::{Agent, Proposal, Rejection, State};
 use steading_model::{Provisioning, Timestamp};
 use steading_proto::v1;
@@ -15,6 +16,7 @@ use crate::auth;
 use crate::pools::Told;
 use crate::replica::{ProposeError, Replica};
 use crate::sessions::Sessions;
+use crate::takeover;
 
 /// Agents on a page that asks for no number.
 const PAGE_SIZE_DEFAULT: u32 = 100;
@@ -27,6 +29,7 @@ pub(crate) struct FleetService {
     pub(crate) replica: Replica,
     pub(crate) pools: Told,
     pub(crate) sessions: Arc<Sessions>,
+    pub(crate) origin: Option<Origin>,
 }
 
 impl Fleet for FleetService {
@@ -34,11 +37,15 @@ impl Fleet for FleetService {
         let principal = auth::principal(&request)?;
         self.replica.read_barrier().await?;
         let was_held = self.replica.view().is_held();
+        let mut stopped_clusters = Vec::new();
         if was_held {
+            if !request.get_ref().keep_old_farm {
+                stopped_clusters = self.stop_old_farms().await?;
+            }
             self.replica.propose(Proposal::Resume).await?;
             tracing::info!(%principal, "farm.resumed");
         }
-        Ok(Response::new(v1::ResumeResponse { was_held }))
+        Ok(Response::new(v1::ResumeResponse { was_held, stopped_clusters }))
     }
 
     async fn list_agents(
@@ -151,6 +158,20 @@ impl Fleet for FleetService {
 }
 
 impl FleetService {
+    /// Stops the farms that could run this restored farm's jobs, and returns their cluster IDs.
+    async fn stop_old_farms(&self) -> Result<Vec<String>, Status> {
+        let Some(origin) = &self.origin else { return Ok(Vec::new()) };
+        let own = self.replica.cluster_id();
+        let checked = takeover::check(origin, own).await;
+        checked.map_err(|it| Status::failed_precondition(it.to_string()))?;
+        let rivals = takeover::rivals(origin, own).await?;
+        if !rivals.is_empty() {
+            tracing::info!(?rivals, "taking over the object store");
+            takeover::stop(origin, &rivals, own).await?;
+        }
+        Ok(rivals)
+    }
+
     async fn propose(&self, name: &str, proposal: Proposal) -> Result<(), Status> {
         match self.replica.propose(proposal).await {
             Ok(_) => Ok(()),

@@ -173,6 +173,7 @@ impl Coordinator {
             replica: parts.replica.clone(),
             pools: parts.pools.clone(),
             sessions: Arc::clone(&parts.sessions),
+            origin: parts.documents.front().origin().cloned(),
         });
         let backups = BackupsServer::new(BackupsService {
             replica: parts.replica.clone(),

@@ -93,7 +93,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let collect = v1::SurveyRequest { purpose: v1::survey_request::Purpose::Collect.into() };
     let refused = cache.survey(collect).await.unwrap_err();
     assert!(refused.message().contains("run `stead cluster resume` first"), "{refused}");
-    assert!(fleet.resume(v1::ResumeRequest {}).await.unwrap().get_ref().was_held);
+    assert!(fleet.resume(v1::ResumeRequest::default()).await.unwrap().get_ref().was_held);
     cache.survey(collect).await.unwrap();
     let mut done = 0;
     while !matches!(farm.run(run).await.conclusion(), Success) {

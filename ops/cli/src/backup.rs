@@ -227,8 +227,8 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     if args.object_store.is_some() && !args.take_over {
         out::say(
             json,
-            "without --take-over, the old farm may still be using the object store; garbage \
-             collection is disabled while two farms share it",
+            "`stead cluster resume` will stop the old farm permanently; if this is a drill, pass \
+             --keep-old-farm to that command",
         )?;
     }
     if without_key {
@@ -252,8 +252,12 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub(crate) async fn resume(reach: &Reach, json: bool) -> Result<(), Failure> {
-    let resumed = reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await?;
+pub(crate) async fn resume(reach: &Reach, keep_old_farm: bool, json: bool) -> Result<(), Failure> {
+    let request = v1::ResumeRequest { keep_old_farm };
+    let resumed = reach.ask("resume the farm", &request, FleetClient::resume).await?;
+    for cluster in &resumed.stopped_clusters {
+        out::say(json, format_args!("took over from cluster {cluster}, which can no longer run"))?;
+    }
     let said = if resumed.was_held {
         "resumed the farm; jobs can start now"
     } else {

@@ -79,8 +79,15 @@ enum Verb {
     #[command(after_help = examples!["stead cluster commit-upgrade"])]
     CommitUpgrade,
     /// Let jobs start on a farm that is paused after `stead restore`
+    ///
+    /// This permanently stops the old farm: every old coordinator that can access the object store
+    /// shuts down and refuses to start again. For a restore drill, pass --keep-old-farm.
     #[command(after_help = examples!["stead cluster resume"])]
-    Resume,
+    Resume {
+        /// Leave the old farm running, as in a restore drill; both farms may then run the same jobs
+        #[arg(long)]
+        keep_old_farm: bool,
+    },
 }
 
 /// Asks about the group, or changes it.
@@ -112,7 +119,7 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
             )
         }
         Verb::CommitUpgrade => upgrade::commit(reach, json).await,
-        Verb::Resume => crate::backup::resume(reach, json).await,
+        Verb::Resume { keep_old_farm } => crate::backup::resume(reach, keep_old_farm, json).await,
     };
     Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }

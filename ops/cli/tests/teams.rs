@@ -306,6 +306,28 @@ fn secrets_that_a_restore_without_keys_has_lost_are_told_until_they_are_set_agai
     assert_eq!(farm.admin("secret list --project web --json").json()["lost"], false);
 }
 
+#[test]
+fn resuming_a_restored_farm_stops_the_old_farm_unless_it_is_kept() {
+    let mut farm = Teams::start(&[]);
+    farm.admin("backup b").ended(0);
+    let restore = |farm: &mut Teams, dir: &str| {
+        farm.run(&format!("restore b --data-dir {dir} --object-store blobs")).ended(0);
+        (farm.0.endpoint, farm.0.socket) = farm.0.listen(dir, &[]);
+    };
+    restore(&mut farm, "drill");
+    farm.admin("cluster resume --keep-old-farm").ended(0).said("jobs can start now");
+    restore(&mut farm, "new");
+    let marks = farm.0.place.path().join("blobs/taken-over");
+    assert!(!marks.exists());
+
+    farm.admin("cluster resume").ended(0).said("took over from cluster");
+    assert_eq!(marks.read_dir().unwrap().count(), 2);
+    for old in &mut farm.0.coordinators[..2] {
+        assert!(!old.0.wait().unwrap().success());
+    }
+    farm.admin("cache gc").ended(0);
+}
+
 /// A farm over mTLS, with clients whose contexts are `NAME.json`.
 struct Teams(Farm);
 

@@ -126,7 +126,7 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
     let new = Cluster::found(new, origin.into());
     new.log_in();
     let mut new = with_issuer(new);
-    well(&new.output(&["cluster", "resume"]));
+    well(&new.output(&["cluster", "resume", "--keep-old-farm"]));
     new.add_agents(1, 1);
     let source = self::source(&new);
     assert_eq!(signer(&new, &source), second);

@@ -48,7 +48,7 @@ pub struct Restore {
     /// Key file that `stead backup --include-keys` wrote next to the backup
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
-    /// Take over the object store and permanently stop the old farm
+    /// Permanently stop the old farm now, instead of at `stead cluster resume`
     ///
     /// Every old coordinator that can access this object store shuts down and refuses to start
     /// again. Do not use this option for a restore drill.
