@@ -72,6 +72,7 @@ pub use http::{HttpCertificate, json_of};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};
 pub use observed::{describe, observe_certificate, observe_start};
+pub use oidc::fetch_jwks;
 pub use pools::Kubernetes;
 pub use promotion::signing;
 pub use retry::keys_to_plan_again;

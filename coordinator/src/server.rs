@@ -416,6 +416,7 @@ impl Coordinator {
                 parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
             );
         }
+        self.task_cut_off("issuer keys", crate::oidc::keep_keys_current(replica()));
         self.task_cut_off("promotion", parts.promoter.clone().run());
         let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
         self.task_cut_off("waits", waited);

@@ -330,7 +330,7 @@ impl Phase {
 }
 
 /// A key that signs provenance and the audit trail: ECDSA P-256.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleaseKey {
     /// SubjectPublicKeyInfo, DER.
     pub public: Vec<u8>,
@@ -339,9 +339,13 @@ pub struct ReleaseKey {
     pub from: Timestamp,
     /// Others may have had it since then.
     pub stolen_since: Option<Timestamp>,
+    /// The project whose releases the key signs. Absent for the farm's shared key.
+    pub project: Option<ProjectId>,
+    /// Whether a project's key signs the releases of trusted runs, or its other releases.
+    pub trusted: bool,
 }
 
-record! { ReleaseKey { public, sealed, from, stolen_since } }
+record! { ReleaseKey { public, sealed, from, stolen_since; project, trusted } }
 
 /// One line of the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

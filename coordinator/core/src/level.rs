@@ -13,7 +13,7 @@
 //! - The chain restarts once no coordinator supports a higher level. That happens when the level is
 //!   raised, and when the last coordinator of a newer version is downgraded or removed.
 
-use crate::proposal::{NewRun, Proposal};
+use crate::proposal::{NewRun, Promotion, Proposal};
 
 /// The level that a new group has.
 pub(crate) const LEVEL_FIRST: u32 = 1;
@@ -72,10 +72,14 @@ pub const FEATURE_LEVEL: u32 = LEVEL_FOURTEENTH;
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten
     /// would get into a log that other replicas cannot read.
-    pub const fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
             Self::BeginSideEffects { .. } => LEVEL_FOURTEENTH,
+            Self::Promotion { change } if matches!(**change, Promotion::AddProjectKey { .. }) => {
+                LEVEL_FOURTEENTH
+            }
+            Self::RefreshIssuerKeys { .. } => LEVEL_FOURTEENTH,
             Self::RetryRun { concurrency: Some(_), .. } => LEVEL_ELEVENTH,
             Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,

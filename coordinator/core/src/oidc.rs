@@ -5,7 +5,7 @@ use steading_model::codec::Encode as _;
 use steading_model::{Role, SpiffeId, Timestamp};
 
 use crate::effect::Rejection;
-use crate::level::LEVEL_THIRD;
+use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
 use crate::limits::{at_most, one_more_kept};
 use crate::signers::{Issuer, PublicKey, Rotation, SigningKey};
 use crate::state::{State, Turn};
@@ -97,16 +97,41 @@ impl State {
         Ok(())
     }
 
+    /// Replaces the keys of all issuers with this URL, at an admin's request.
     pub(crate) fn set_issuer_keys(
         &mut self,
+        turn: &Turn,
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        let its = self.issuers().filter(|(_, it)| it.url == url && it.keys != keys);
-        let its: Vec<_> = its.map(|(name, it)| (name.to_owned(), it.clone())).collect();
-        its.into_iter().try_for_each(|(name, issuer)| {
-            self.set_issuer(name, Some(Issuer { keys: keys.to_vec(), ..issuer }))
-        })
+        self.replace_issuer_keys(turn, keys, |it| it.url == url)
+    }
+
+    /// Replaces the keys of the issuers with this URL that are not pinned.
+    pub(crate) fn refresh_issuer_keys(
+        &mut self,
+        turn: &Turn,
+        url: &str,
+        keys: &[PublicKey],
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_FOURTEENTH)?;
+        self.replace_issuer_keys(turn, keys, |it| it.url == url && !it.pinned)
+    }
+
+    fn replace_issuer_keys(
+        &mut self,
+        turn: &Turn,
+        keys: &[PublicKey],
+        is_selected: impl Fn(&Issuer) -> bool,
+    ) -> Result<(), Rejection> {
+        let now = self.is_at(LEVEL_FOURTEENTH).then_some(turn.now);
+        let changed = self.issuers().filter(|(_, it)| is_selected(it)).filter_map(|(name, old)| {
+            let refreshed = now.filter(|_| !old.pinned);
+            let new = Issuer { keys: keys.to_vec(), refreshed, ..old.clone() };
+            (new != *old).then(|| (name.to_owned(), new))
+        });
+        let changed = Vec::from_iter(changed);
+        changed.into_iter().try_for_each(|(name, issuer)| self.set_issuer(name, Some(issuer)))
     }
 }

@@ -167,6 +167,8 @@ pub enum Proposal {
     SetIssuer { name: String, issuer: Option<Issuer> },
     /// Replaces the keys of all issuers that have this URL.
     SetIssuerKeys { url: String, keys: Vec<PublicKey> },
+    /// The leader fetched these keys from the issuer. Issuers with pinned keys are not changed.
+    RefreshIssuerKeys { url: String, keys: Vec<PublicKey> },
     /// Makes the project of this name, where there is none.
     OpenProject { name: ProjectName },
     /// Counts for runs that are admitted from now on; limits count at once.
@@ -272,6 +274,7 @@ variants! { Proposal {
     77 = AddSigningKey { public, sealed, rotation },
     78 = SetIssuer { name, issuer },
     79 = SetIssuerKeys { url, keys },
+    122 = RefreshIssuerKeys { url, keys },
     70 = OpenProject { name },
     71 = ChangeProject { project, change, by },
     72 = RemoveProject { project },

@@ -56,6 +56,22 @@ pub struct Issuer {
     pub client: String,
     pub ttl_ms: u64,
     pub by: Principal,
+    /// An admin supplied the keys in a file, so they are not refreshed and do not expire.
+    pub pinned: bool,
+    /// When the keys were last known to be current. Absent if they are pinned, or if they have not
+    /// been refreshed since feature level 14. Such keys do not expire.
+    pub refreshed: Option<Timestamp>,
 }
 
-record! { Issuer { url, audience, claims, keys, client, ttl_ms, by } }
+record! { Issuer { url, audience, claims, keys, client, ttl_ms, by; pinned, refreshed } }
+
+/// How long an issuer's keys are accepted after their last refresh, in milliseconds. A day outlasts
+/// an outage of the issuer, and bounds the life of a withdrawn key.
+const ISSUER_KEYS_MS: u64 = 24 * 3_600_000;
+
+impl Issuer {
+    /// When the keys stop being accepted unless they are refreshed.
+    pub fn keys_expire(&self) -> Option<Timestamp> {
+        self.refreshed.map(|at| at.plus_ms(ISSUER_KEYS_MS))
+    }
+}

@@ -363,7 +363,10 @@ impl State {
                 self.add_signing_key(turn, (public, sealed), rotation)
             }
             Proposal::SetIssuer { name, issuer } => self.set_issuer(name, issuer),
-            Proposal::SetIssuerKeys { url, keys } => self.set_issuer_keys(&url, &keys),
+            Proposal::SetIssuerKeys { url, keys } => self.set_issuer_keys(turn, &url, &keys),
+            Proposal::RefreshIssuerKeys { url, keys } => {
+                self.refresh_issuer_keys(turn, &url, &keys)
+            }
             Proposal::OpenProject { name } => self.open_project(turn, name),
             Proposal::ChangeProject { project, change, by } => {
                 self.change_project(turn, &project, change, &by)

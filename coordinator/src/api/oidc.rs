@@ -125,7 +125,8 @@ impl Oidc for OidcService {
         let v1::SetIssuerRequest { name, issuer, jwks } = request.into_inner();
         let state = access::current(&self.replica).await?;
         let pin = self.secured.pin(&state)?;
-        let issuer = issuer.map(|wire| issuer_of(wire, &jwks, pin, by.clone())).transpose()?;
+        let issuer = issuer.map(|wire| issuer_of(wire, &jwks, pin, by.clone(), &state));
+        let issuer = issuer.transpose()?;
         if issuer.is_none() && !state.issuers().any(|(known, _)| known == name) {
             return Err(Status::not_found(format!("issuer `{name}` not found")));
         }
@@ -209,14 +210,22 @@ impl OidcService {
             ttl_ms: issuer.ttl_ms,
             key_ids: issuer.keys.iter().map(|key| key.id.clone()).collect(),
             by: issuer.by.to_string(),
+            keys_pinned: issuer.pinned,
+            keys_expire_ms: issuer.keys_expire().map(Timestamp::as_ms),
         };
         let issuers = state.issuers().map(|(name, it)| (name.to_owned(), wire(it))).collect();
         Ok(Response::new(v1::Issuers { issuers, pin: self.secured.pin(&state)?.to_string() }))
     }
 }
 
-fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Result<Issuer, Status> {
-    let v1::Issuer { url, audience, claims, client, ttl_ms, .. } = wire;
+fn issuer_of(
+    wire: v1::Issuer,
+    jwks: &str,
+    pin: SpkiHash,
+    by: Principal,
+    state: &State,
+) -> Result<Issuer, Status> {
+    let v1::Issuer { url, audience, claims, client, ttl_ms, keys_pinned, .. } = wire;
     let claims = claims.into_iter().collect();
     check_issuer(&url).and_then(|()| oidc::check_claims(&claims)).map_err(invalid)?;
     if auth::is_reserved(&client) {
@@ -229,7 +238,11 @@ fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Resu
     }
     let keys = oidc::read_jwks(jwks).map_err(invalid)?;
     let audience = if audience.is_empty() { audience_of(pin) } else { audience };
-    Ok(Issuer { url, audience, claims, keys, client, ttl_ms, by })
+    // Coordinators below this level would drop both fields.
+    let refreshes = state.feature_level() >= steading_core::LEVEL_FOURTEENTH;
+    let (pinned, refreshed) =
+        (refreshes && keys_pinned, (refreshes && !keys_pinned).then(|| token_time(state)));
+    Ok(Issuer { url, audience, claims, keys, client, ttl_ms, by, pinned, refreshed })
 }
 
 fn none(why: &str) -> Status {

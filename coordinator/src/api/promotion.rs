@@ -168,11 +168,20 @@ impl v1::promotion_server::Promotion for PromotionService {
 
     async fn get_release_keys(
         &self,
-        _: Request<v1::GetReleaseKeysRequest>,
+        request: Request<v1::GetReleaseKeysRequest>,
     ) -> Answer<v1::ReleaseKeys> {
-        self.current().await?;
-        self.0.signer().await?;
-        Ok(self.keys())
+        let name = &request.get_ref().project;
+        if name.is_empty() {
+            self.current().await?;
+            self.0.signer().await?;
+            return Ok(self.keys(None));
+        }
+        let (_, project, _) = self.permit(auth::caller(&request)?, name, Right::Read).await?;
+        // Verifiers get the keys before the first release.
+        for trusted in [true, false] {
+            self.0.project_signer(project.id, trusted).await?;
+        }
+        Ok(self.keys(Some(project.id)))
     }
 
     async fn rotate_release_key(
@@ -183,7 +192,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         self.0
             .add_key(&state, request.get_ref().stolen_since_ms.map(Timestamp::from_ms), by)
             .await?;
-        Ok(self.keys())
+        Ok(self.keys(None))
     }
 
     async fn read_audit(&self, request: Request<v1::ReadAuditRequest>) -> Answer<v1::AuditPage> {
@@ -347,14 +356,18 @@ impl PromotionService {
         })
     }
 
-    fn keys(&self) -> Response<v1::ReleaseKeys> {
+    /// The shared keys, followed by the keys of `project`.
+    fn keys(&self, project: Option<ProjectId>) -> Response<v1::ReleaseKeys> {
         let state = self.0.replica.view();
-        let keys = state.release_keys().map(|(_, it)| v1::release_keys::Key {
-            id: sha256(&it.public),
-            public: it.public.clone().into(),
-            from_ms: it.from.as_ms(),
-            stolen_since_ms: it.stolen_since.map(Timestamp::as_ms),
-        });
+        let own = project.into_iter().flat_map(|it| state.project_keys(it));
+        let keys =
+            state.release_keys().map(|(_, it)| it).chain(own).map(|it| v1::release_keys::Key {
+                trusted: it.project.map(|_| it.trusted),
+                id: sha256(&it.public),
+                public: it.public.clone().into(),
+                from_ms: it.from.as_ms(),
+                stolen_since_ms: it.stolen_since.map(Timestamp::as_ms),
+            });
         Response::new(v1::ReleaseKeys { keys: keys.collect() })
     }
 }

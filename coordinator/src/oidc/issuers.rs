@@ -88,6 +88,14 @@ pub(crate) fn issuer_of<'a>(
     if let Some(claim) = lacks(issuer).first() {
         return Err(format!("{}, but issuer `{name}` requires a different value", said(claim)));
     }
+    if let Some(expiry) = issuer.keys_expire().filter(|it| it.as_ms() / 1_000 <= now_s) {
+        return Err(format!(
+            "the keys of issuer `{name}` expired at {} UTC because the farm could not refresh \
+             them: run `stead issuer refresh {}`",
+            expiry.date(),
+            issuer.url
+        ));
+    }
     let mut keys = issuer
         .keys
         .iter()
@@ -115,7 +123,7 @@ mod tests {
     use base64::Engine as _;
     use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
     use serde_json::json;
-    use steading_model::Principal;
+    use steading_model::{Principal, Timestamp};
 
     use super::super::{jwt, keys};
     use super::*;
@@ -132,6 +140,8 @@ mod tests {
             client: String::new(),
             ttl_ms: 0,
             by: Principal::farm(),
+            pinned: false,
+            refreshed: None,
         };
         let any = issuer(&[("repository_id", "7")]);
         let main = issuer(&[("repository_id", "7"), ("ref", "main")]);
@@ -178,6 +188,11 @@ mod tests {
                 verdict(&format!("{header}.{claims}.")).contains("not signed with plain RS256")
             );
         }
+        let stale = Issuer { refreshed: Some(Timestamp::default()), ..any.clone() };
+        let lasting = token("exp", json!(100_000));
+        let at = |now_s| issuer_of([("ci", &stale)].into_iter(), &lasting, now_s).map(drop);
+        assert_eq!(at(86_399), Ok(()));
+        assert!(at(86_400).unwrap_err().contains("the keys of issuer `ci` expired"));
         for broken in ["", ".", "..", "a.b.c", &format!("{good}.")] {
             assert_eq!(verdict(broken), "the token is not a valid JSON Web Token");
         }

@@ -93,6 +93,13 @@ pub(super) fn write_jwks<'a>(keys: impl Iterator<Item = &'a PublicKey>) -> Value
 ///
 /// It is no set, or has no such key.
 pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
+    let keys = usable_keys(text)?;
+    ensure!(!keys.is_empty(), "the key set has no RS256 key of 2,048 to 8,192 bits");
+    Ok(keys)
+}
+
+/// Like [`read_jwks`], but the set may have no usable key.
+pub(super) fn usable_keys(text: &str) -> anyhow::Result<Vec<PublicKey>> {
     ensure!(text.len() <= JWKS_BYTES_MAX, "the key set is larger than {JWKS_BYTES_MAX} bytes");
     let set: Value = serde_json::from_str(text).context("the key set is not valid JSON")?;
     let Some(all) = set["keys"].as_array() else {
@@ -109,9 +116,7 @@ pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
         let signs = jwk["kty"] == "RSA" && allows("use", "sig") && allows("alg", ALGORITHM);
         (signs && MODULUS_BYTES.contains(&key.modulus.len())).then_some(key)
     };
-    let keys: Vec<PublicKey> = all.iter().filter_map(read).collect();
-    ensure!(!keys.is_empty(), "the key set has no RS256 key of 2,048 to 8,192 bits");
-    Ok(keys)
+    Ok(all.iter().filter_map(read).collect())
 }
 
 fn unsigned(number: &[u8]) -> Vec<u8> {

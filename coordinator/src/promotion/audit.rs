@@ -74,13 +74,12 @@ impl Promoter {
 
     /// Moves the oldest records into a segment.
     pub(crate) async fn seal(&self) -> Result<(), Status> {
-        self.signer().await?;
+        let signer = self.signer().await?;
         let state = self.replica.view();
         let (before, (records, last)) = (state.ledger().segment, within_bound(state.records()));
         let Some(last) = last else { return Ok(()) };
-        let envelope = self
-            .sign(KIND, json!({"before": before, "records": records}).to_string().as_bytes())
-            .await?;
+        let envelope = signer
+            .sign(KIND, json!({"before": before, "records": records}).to_string().as_bytes())?;
         let segment = format!("{last:012}-{}", sha256(envelope.as_bytes()));
         self.objects.put_object(&[FOLDER, &segment], envelope.into()).await?;
         match self.replica.propose(Promotion::SealAudit { before, last, segment }.into()).await {

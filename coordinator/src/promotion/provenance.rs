@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use steading_cas::Front;
 use steading_cas::tree::{self, Entry};
 use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, State};
-use steading_model::{Digest, DigestFunction, ProjectId, Role};
+use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
 use steading_pipeline::Site;
 use steading_proto::v1;
 use tonic::Status;
@@ -141,7 +141,7 @@ impl Promoter {
         Ok((project, number))
     }
 
-    /// Its envelope.
+    /// The release's provenance, signed with the current key for its project and trust level.
     pub(crate) async fn provenance(&self, release: &Release) -> Result<String, Status> {
         let (documents, statement) =
             (self.documents.of(release.tenancy.project.into()), release.definition.statement);
@@ -153,7 +153,8 @@ impl Promoter {
             )),
             error => error.into(),
         })?;
-        self.sign(IN_TOTO, &statement).await
+        let trusted = release.tenancy.trust == Trust::Trusted;
+        self.project_signer(release.tenancy.project, trusted).await?.sign(IN_TOTO, &statement)
     }
 
     /// The source, and the actions and images that the run has pinned so far.

@@ -5,6 +5,8 @@
 //! - Signatures are DER-encoded, and `keyid` is the SHA-256 of the public key. securesystemslib
 //!   1.6.0 accepts no other encoding, and skips a signature whose `keyid` differs from the ID of
 //!   the verification key.
+//! - Each project has a key that signs only the releases of its trusted runs, because verifiers such
+//!   as cosign check the signature and ignore what the provenance says about the run.
 //! - Signing keys are encrypted rows of the replicated state. A separate key file would need its
 //!   own code for joining, backups and rotation.
 
@@ -22,8 +24,8 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde_json::json;
-use steading_core::{Promotion, Rejection, ReleaseKey, State};
-use steading_model::{Principal, Timestamp};
+use steading_core::{LEVEL_FOURTEENTH, Promotion, Rejection, ReleaseKey, State};
+use steading_model::{Principal, ProjectId, Timestamp};
 use tonic::Status;
 
 use super::{Promoter, now};
@@ -125,50 +127,76 @@ fn pae(kind: &str, payload: &[u8]) -> Vec<u8> {
     [format!("DSSEv1 {} {kind} {} ", kind.len(), payload.len()).as_bytes(), payload].concat()
 }
 
-impl Promoter {
-    /// An envelope, in one line of JSON.
-    pub(super) async fn sign(&self, kind: &str, payload: &[u8]) -> Result<String, Status> {
-        let (id, pair) = self.signer().await?;
-        let signature = pair.sign(&SystemRandom::new(), &pae(kind, payload)).map_err(internal)?;
-        let signature = json!({"keyid": id, "sig": BASE64_STANDARD.encode(signature)});
+/// A private key with its ID.
+pub(crate) struct Signer {
+    id: String,
+    pair: EcdsaKeyPair,
+}
+
+impl Signer {
+    /// Returns an envelope, as one line of JSON.
+    pub(super) fn sign(&self, kind: &str, payload: &[u8]) -> Result<String, Status> {
+        let signature =
+            self.pair.sign(&SystemRandom::new(), &pae(kind, payload)).map_err(internal)?;
+        let signature = json!({"keyid": self.id, "sig": BASE64_STANDARD.encode(signature)});
         Ok(json!({"payloadType": kind, "payload": BASE64_STANDARD.encode(payload), "signatures": [signature]}).to_string())
     }
+}
 
-    /// The key, with its id. One is made when it is first wanted, after a year, and where `seal.key` was lost.
-    pub(crate) async fn signer(&self) -> Result<(String, EcdsaKeyPair), Status> {
+impl Promoter {
+    /// The farm's shared key. A new key is created on first use, after a year, and if `seal.key`
+    /// was lost.
+    pub(crate) async fn signer(&self) -> Result<Signer, Status> {
+        let current = |state: &State| {
+            let (_, key) = state.release_keys().next_back()?;
+            self.unseal(key).filter(|_| now(state).since_ms(key.from) < KEY_MS)
+        };
         let state = self.replica.view();
-        if let Some(signer) = self.current_key(&state) {
+        if let Some(signer) = current(&state) {
             return Ok(signer);
         }
-        match self.add_key(&state, None, Principal::farm()).await {
-            Err(status) if status.code() != tonic::Code::Aborted => return Err(status),
-            Ok(()) | Err(_) => (),
-        }
-        self.current_key(&self.replica.view())
-            .ok_or_else(|| Status::unavailable("the farm has no signing key for releases yet"))
+        unless_aborted(self.add_key(&state, None, Principal::farm()).await)?;
+        current(&self.replica.view()).ok_or_else(no_key)
     }
 
-    /// ABORTED where another one came first.
+    /// The key for the releases of a project's trusted runs, or for its other releases. The key is
+    /// created on first use. Below feature level 14, this is the shared key.
+    pub(crate) async fn project_signer(
+        &self,
+        project: ProjectId,
+        trusted: bool,
+    ) -> Result<Signer, Status> {
+        // Replacing an expired shared key retires the project's keys.
+        let shared = self.signer().await?;
+        let state = self.replica.view();
+        if state.feature_level() < LEVEL_FOURTEENTH {
+            return Ok(shared);
+        }
+        if state.active_project_key(project, trusted).is_none() {
+            let row = state.projects().find(|it| it.id == project);
+            let project = row.ok_or(ProposeError::Rejected(Rejection::ProjectUnknown))?.key();
+            let ((public, sealed), after) = (self.new_key()?, last_shared_key(&state));
+            let key = Promotion::AddProjectKey { after, project, trusted, public, sealed };
+            unless_aborted(self.propose_key(key).await)?;
+        }
+        let state = self.replica.view();
+        state.active_project_key(project, trusted).and_then(|it| self.unseal(it)).ok_or_else(no_key)
+    }
+
+    /// Replaces the shared key and retires the keys of all projects. Fails with `ABORTED` if another
+    /// key was added first.
     pub(crate) async fn add_key(
         &self,
         state: &State,
         stolen_since: Option<Timestamp>,
         by: Principal,
     ) -> Result<(), Status> {
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).map_err(internal)?;
-        let public = pair.public_key().as_der().map_err(internal)?.as_ref().to_vec();
-        let private = pair.to_pkcs8v1().map_err(internal)?;
-        let sealed = self
-            .documents
-            .sealer()
-            .seal_signing_key(&sha256(&public), private.as_ref())
-            .map_err(internal)?;
-        let after = state.release_keys().next_back().map_or(0, |it| it.0);
-        match self
-            .replica
-            .propose(Promotion::AddKey { after, public, sealed, stolen_since, by }.into())
-            .await
-        {
+        let ((public, sealed), after) = (self.new_key()?, last_shared_key(state));
+        self.propose_key(Promotion::AddKey { after, public, sealed, stolen_since, by }).await
+    }
+
+    async fn propose_key(&self, key: Promotion) -> Result<(), Status> {
+        match self.replica.propose(key.into()).await {
             Err(ProposeError::Rejected(Rejection::NoNews)) => {
                 Err(Status::aborted("another key was created at the same time; try again"))
             }
@@ -176,15 +204,34 @@ impl Promoter {
         }
     }
 
-    fn current_key(&self, state: &State) -> Option<(String, EcdsaKeyPair)> {
-        let (_, ReleaseKey { public, sealed, .. }) = state
-            .release_keys()
-            .next_back()
-            .filter(|it| now(state).since_ms(it.1.from) < KEY_MS)?;
-        let id = sha256(public);
-        let private = self.documents.sealer().open_signing_key(&id, sealed).ok()?;
-        Some((id, EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &private).ok()?))
+    /// Generates a key, and returns its public half and its encrypted private half.
+    fn new_key(&self) -> Result<(Vec<u8>, Vec<u8>), Status> {
+        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).map_err(internal)?;
+        let public = pair.public_key().as_der().map_err(internal)?.as_ref().to_vec();
+        let private = pair.to_pkcs8v1().map_err(internal)?;
+        let sealed = self.documents.sealer().seal_signing_key(&sha256(&public), private.as_ref());
+        Ok((public, sealed.map_err(internal)?))
     }
+
+    fn unseal(&self, key: &ReleaseKey) -> Option<Signer> {
+        let id = sha256(&key.public);
+        let private = self.documents.sealer().open_signing_key(&id, &key.sealed).ok()?;
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &private).ok()?;
+        Some(Signer { id, pair })
+    }
+}
+
+fn last_shared_key(state: &State) -> u64 {
+    state.release_keys().next_back().map_or(0, |it| it.0)
+}
+
+/// Ignores that a concurrent request added the key first.
+fn unless_aborted(added: Result<(), Status>) -> Result<(), Status> {
+    added.or_else(|it| if it.code() == tonic::Code::Aborted { Ok(()) } else { Err(it) })
+}
+
+fn no_key() -> Status {
+    Status::unavailable("the farm has no signing key for releases yet")
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

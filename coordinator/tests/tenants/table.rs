@@ -96,7 +96,7 @@ const TABLE: &str = "
     Agents/Register                  -       -       -       bad
     Agents/Session                   -       -       -       bad
     Agents/WatchLeader               -       -       -       ok
-    Promotion/GetReleaseKeys         ok      ok      ok      -
+    Promotion/GetReleaseKeys         absent  ok      ok      -
     Visits/Invite                    stale   stale   stale   -
     Fleet/ListAgents                 ok      ok      ok      -
     Cluster/GetClusterStatus         ok      ok      ok      -
@@ -317,6 +317,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "ReadArtifact" => v1::ReadArtifactRequest { run_id },
         "SearchLogs" => v1::SearchLogsRequest { project, query: "word".to_owned() },
         "ListTests" => v1::ListTestsRequest { run_id },
+        "GetReleaseKeys" => v1::GetReleaseKeysRequest { project },
         "ListCached" => v1::ListCachedRequest { project },
         "SetWebhook" => v1::SetWebhookRequest { project },
         "ListWebhooks" => v1::ListWorkflowsRequest { project },

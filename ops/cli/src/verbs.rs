@@ -337,9 +337,9 @@ pub enum Verb {
     /// Checks that the farm built the file or image, and prints the commit and the run that
     /// produced it. Exits with 1 if verification fails.
     #[command(after_help = examples![
-        "stead verify downloads/shop --repository acme/shop --ref main",
+        "stead verify downloads/shop --project web --ref main",
         "# Verify offline, with the output of `stead keys export`",
-        "stead verify downloads/shop --repository acme/shop --key farm.pem",
+        "stead verify downloads/shop --key web.pem",
     ])]
     Verify(crate::promotion::Verify),
     /// Manage deployment approvers
@@ -481,7 +481,7 @@ pub enum Verb {
     #[command(after_help = examples![
         "stead keys list",
         "# Save the public keys for `stead verify --key`",
-        "stead keys export > farm.pem",
+        "stead keys export --project web > web.pem",
     ])]
     Keys(crate::oidc::keys::Keys),
     /// Revoke the access of a user, agent or coordinator

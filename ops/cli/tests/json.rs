@@ -222,8 +222,12 @@ fn a_script_gets_in_and_lets_others_in() {
         run(&format!("token revoke {id} --json")).json(),
         json!({"name": id, "done": "revoked"})
     );
-    let keys = lines(&run("keys rotate --releases --json"));
-    assert_eq!(keys, lines(&run("keys export --json")));
+    assert_eq!(
+        run("keys rotate --releases --json").json(),
+        json!({"name": "release keys", "done": "rotated"})
+    );
+    run("project add default");
+    let keys = lines(&run("keys export --json"));
     assert_eq!(
         String::from_iter(keys.iter().map(|it| it["pem"].as_str().unwrap())),
         run("keys export").out

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 use aws_lc_rs::rand::SystemRandom;
@@ -82,6 +82,34 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
 }
 
 #[test]
+fn a_key_that_the_issuer_withdraws_is_rejected_without_a_manual_refresh() {
+    let (mut farm, system) = (Cluster::without_agents(STEAD, 1), System::start());
+    let pin = system.add_to(&farm, &[]);
+    std::fs::write(farm.farm().dir().join("jwks"), system.jwks().to_string()).unwrap();
+    let pinned = ["--url", &system.url, "--claim", "repository_id=8", "--keys", "jwks"];
+    well(&farm.output(&[&["issuer", "add", "pinned"][..], &pinned].concat()));
+    let accepts = |farm: &Cluster, repository: &str| {
+        let token = system.token(&format!("steading:{pin}"), json!({"repository_id": repository}));
+        job(farm, &pin, &["runs"])
+            .env("STEADING_ID_TOKEN", token)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    assert!(accepts(&farm, "7"));
+
+    system.is_withdrawn.store(true, Ordering::Relaxed);
+    // A new leader refreshes the keys without waiting for the hour to pass.
+    farm.restart_with(&[]);
+    wait_for("the refresh", || {
+        farm.stead(&["issuer", "list", "--json"]).contains(r#""key_ids":[]"#)
+    });
+    assert!(!accepts(&farm, "7"));
+    assert!(accepts(&farm, "8"));
+}
+
+#[test]
 fn a_submit_that_outlasts_its_certificate_asks_for_tokens_as_on_github_and_goes_on() {
     let (farm, system) = (Cluster::start(STEAD, 1, 1, 1), System::start());
     let pin = system.add_to(&farm, &["--ttl", "3s"]);
@@ -131,6 +159,8 @@ struct System {
     url: String,
     key: Arc<KeyPair>,
     given: Arc<AtomicUsize>,
+    /// The system no longer publishes its key.
+    is_withdrawn: Arc<AtomicBool>,
 }
 
 impl System {
@@ -138,7 +168,7 @@ impl System {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let key = Arc::new(KeyPair::generate(KeySize::Rsa2048).unwrap());
-        let system = Self { url, key, given: Arc::default() };
+        let system = Self { url, key, given: Arc::default(), is_withdrawn: Arc::default() };
         let serves = system.clone();
         // Ends with the test's process.
         std::thread::spawn(move || listener.incoming().for_each(|it| serves.answer(&it.unwrap())));
@@ -159,6 +189,7 @@ impl System {
             "/.well-known/openid-configuration" => {
                 json!({"issuer": self.url, "jwks_uri": format!("{}/keys", self.url)})
             }
+            "/keys" if self.is_withdrawn.load(Ordering::Relaxed) => json!({"keys": []}),
             "/keys" => self.jwks(),
             path => {
                 assert!(head.contains(&"Authorization: Bearer for-this-job".to_owned()));

@@ -106,6 +106,42 @@ fn a_file_is_verified_by_others_and_refused_with_a_changed_byte_or_another_key()
 }
 
 #[test]
+fn the_exported_key_accepts_only_trusted_releases_of_its_own_project() {
+    let shop = Shop::start(1, 1);
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    shop.release("v1");
+    shop.say("ci", "release get shop --dir trusted");
+    shop.say("root", "submit --wait source/.github/workflows/build.yml");
+    shop.say("ci", "release get release-2 --dir branch");
+    shop.say("root", "project add other");
+    shop.say("ci", "submit --wait source/.github/workflows/build.yml --project other");
+    shop.say("ci", "release get shop --project other --dir other");
+    let accepted = |options: &str| {
+        shop.write("key.pem", &shop.say("ci", &format!("keys export{options}")));
+        let accepts = |dir: &&str| {
+            let (envelope, file) =
+                (format!("{dir}/shop.intoto.jsonl"), format!("{dir}/shop/version"));
+            let words = format!("verify --untrusted --key key.pem --provenance {envelope} {file}");
+            let accepts = refusal(&shop, shop.farm.farm().program(), &words).is_none();
+            let words = format!(
+                "verify-blob-attestation --key key.pem --insecure-ignore-tlog --type slsaprovenance1 --signature {envelope} {file}"
+            );
+            for (cosign, _) in cosigns().filter(|_| options.is_empty()) {
+                assert_eq!(refusal(&shop, cosign, &words).is_none(), accepts, "{words}");
+            }
+            accepts
+        };
+        Vec::from_iter(["trusted", "branch", "other"].into_iter().filter(accepts))
+    };
+    assert_eq!(accepted(""), ["trusted"]);
+    assert_eq!(accepted(" --untrusted"), ["branch"]);
+    assert_eq!(accepted(" --project other"), ["other"]);
+    assert_eq!(accepted(" --shared"), [""; 0]);
+    shop.refused("ci", "verify other/shop", "using the keys of project `default`");
+    shop.say("ci", "verify other/shop --project other");
+}
+
+#[test]
 fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew_before() {
     let shop = Shop::start(1, 1);
     shop.write("source/.github/workflows/build.yml", BUILD);

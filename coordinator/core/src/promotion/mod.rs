@@ -17,6 +17,7 @@
 
 mod audit;
 mod environments;
+mod keys;
 mod persons;
 mod releases;
 mod requests;
@@ -25,7 +26,7 @@ mod rollouts;
 mod rules;
 mod votes;
 
-use steading_model::{Principal, ProjectId, Timestamp};
+use steading_model::ProjectId;
 
 pub use audit::topic_of;
 pub use persons::alias_of;
@@ -34,7 +35,6 @@ pub use rules::{Unmet, matches};
 use crate::deploys::{Environment, Ledger, Numbered, ReleaseKey};
 use crate::effect::Rejection;
 use crate::level::LEVEL_SIXTH;
-use crate::limits::{at_most, one_more};
 use crate::notes::Notes;
 use crate::proposal::Promotion;
 use crate::state::{State, Turn};
@@ -45,19 +45,10 @@ const DAY_MS: u64 = 86_400_000;
 /// Longest name of a person, an environment or a release, bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Keys that have ever signed, and the bytes of one.
-const KEYS_MAX: usize = 1_000;
-const KEY_BYTES_MAX: usize = 1 << 10;
-
 impl State {
     /// The counters of promotion.
     pub fn ledger(&self) -> Ledger {
         self.ledger.get(&0).map(|it| Ledger::clone(it)).unwrap_or_default()
-    }
-
-    /// With their numbers, oldest first; the last one signs.
-    pub fn release_keys(&self) -> impl DoubleEndedIterator<Item = (u64, &ReleaseKey)> {
-        self.release_keys.iter().map(|(number, key)| (*number, key.as_ref()))
     }
 
     pub(crate) fn promote(&mut self, turn: &mut Turn, change: Promotion) -> Result<(), Rejection> {
@@ -88,13 +79,24 @@ impl State {
                 self.settle_rollout(turn, (&project, request), serves_new, &by)
             }
             Promotion::AddKey { after, public, sealed, stolen_since, by } => {
-                let key = ReleaseKey { public, sealed, from: turn.now, stolen_since: None };
+                let key = ReleaseKey { public, sealed, from: turn.now, ..ReleaseKey::default() };
                 self.add_release_key(
                     turn,
                     (after, key),
                     stolen_since.map(|it| it.min(turn.now)),
                     &by,
                 )
+            }
+            Promotion::AddProjectKey { after, project, trusted, public, sealed } => {
+                let key = ReleaseKey {
+                    public,
+                    sealed,
+                    from: turn.now,
+                    stolen_since: None,
+                    project: Some(project.id),
+                    trusted,
+                };
+                self.add_project_key(&project, (after, key))
             }
             Promotion::SealAudit { before, last, segment } => {
                 self.seal_audit(&before, last, segment)
@@ -136,36 +138,7 @@ impl State {
             self.forget_environment(turn, &(project, name));
         }
         self.releases.remove_all(self.releases(project).map(|it| (project, it.0)).collect());
-    }
-
-    /// Whoever had the key that signed at `stolen_since` may have had the later ones, too.
-    fn add_release_key(
-        &mut self,
-        turn: &Turn,
-        (after, key): (u64, ReleaseKey),
-        stolen_since: Option<Timestamp>,
-        by: &Principal,
-    ) -> Result<(), Rejection> {
-        if self.release_keys().next_back().map_or(0, |it| it.0) != after {
-            return Err(Rejection::NoNews);
-        }
-        one_more("release signing keys", self.release_keys.len(), KEYS_MAX)?;
-        at_most("size in bytes of the key", key.public.len() + key.sealed.len(), KEY_BYTES_MAX)?;
-        let mut until = turn.now;
-        for (number, old) in
-            Vec::from_iter(self.release_keys().rev().map(|it| (it.0, it.1.clone())))
-        {
-            let stolen = stolen_since.filter(|since| number == after || *since <= until);
-            until = old.from;
-            let stolen_since = stolen.into_iter().chain(old.stolen_since).min();
-            self.release_keys.put(&number, ReleaseKey { sealed: Vec::new(), stolen_since, ..old });
-        }
-        self.release_keys.put(&(after + 1), key);
-        let what = if stolen_since.is_some() { "key.stolen" } else { "key.added" };
-        let (number, since) =
-            ((after + 1).to_string(), stolen_since.map(Timestamp::date).unwrap_or_default());
-        self.audit(turn, (what, by.as_str(), None), &[("key", &number), ("since", &since)]);
-        Ok(())
+        self.forget_project_keys(project);
     }
 
     /// The next of the numbers that `counter` names.

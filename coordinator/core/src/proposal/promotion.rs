@@ -10,7 +10,7 @@ use super::Lease;
 use crate::deploys::{EnvironmentKey, NewRelease, Policy, Standing};
 use crate::tenancy::ProjectKey;
 
-/// The proposals of promotion, all of the sixth feature level.
+/// The proposals of promotion. They need feature level 6, unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promotion {
     /// Replaces the aliases of a person; one without any can do nothing.
@@ -44,6 +44,15 @@ pub enum Promotion {
         stolen_since: Option<Timestamp>,
         by: Principal,
     },
+    /// Adds a project's signing key, while the shared key with the number `after` is active. Needs
+    /// feature level 14.
+    AddProjectKey {
+        after: u64,
+        project: ProjectKey,
+        trusted: bool,
+        public: Vec<u8>,
+        sealed: Vec<u8>,
+    },
     /// The records up to `last` are in this segment, which follows the one `before`.
     SealAudit { before: String, last: u64, segment: String },
     /// Somebody was refused.
@@ -61,6 +70,7 @@ variants! { Promotion {
     8 = AddKey { after, public, sealed, stolen_since, by },
     9 = SealAudit { before, last, segment },
     10 = NoteRefusal { by, why },
+    11 = AddProjectKey { after, project, trusted, public, sealed },
 } }
 
 /// What somebody says of a request.

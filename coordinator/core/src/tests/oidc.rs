@@ -68,6 +68,23 @@ fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issu
     assert_eq!(stage.state.issuers().count(), 0);
 }
 
+#[test]
+fn a_refresh_renews_keys_for_a_day_and_leaves_pinned_keys_alone() {
+    let (mut stage, now) = (Stage::at_level(14), Timestamp::from_ms(HOUR_MS));
+    for (name, pinned) in [("fetched", false), ("pinned", true)] {
+        let issuer = Some(Issuer { pinned, ..issuer("https://a") });
+        stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();
+    }
+    for hour in [2, 3] {
+        let refresh =
+            Proposal::RefreshIssuerKeys { url: "https://a".into(), keys: vec![key("new")] };
+        stage.apply(Timestamp::from_ms(hour * HOUR_MS), refresh).unwrap();
+        let keys = stage.state.issuers().map(|(_, it)| (&*it.keys[0].id, it.keys_expire()));
+        let expiry = Timestamp::from_ms((hour + 24) * HOUR_MS);
+        assert_eq!(Vec::from_iter(keys), [("new", Some(expiry)), ("old", None)]);
+    }
+}
+
 fn key(id: &str) -> PublicKey {
     PublicKey { id: id.into(), modulus: vec![1], exponent: vec![3] }
 }
@@ -81,5 +98,7 @@ fn issuer(url: &str) -> Issuer {
         client: "ci".into(),
         ttl_ms: 1,
         by: Principal::farm(),
+        pinned: false,
+        refreshed: None,
     }
 }

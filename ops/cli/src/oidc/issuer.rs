@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use steading_proto::tls::audience_of;
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
@@ -16,7 +16,7 @@ use crate::connect::in_doubt;
 use crate::examples::examples;
 use crate::exit::Failure;
 use crate::text::{self, clean, row};
-use crate::{curl, given, out, pairs};
+use crate::{given, out, pairs};
 
 #[derive(Args, Debug)]
 pub struct Issuer {
@@ -50,13 +50,15 @@ enum Verb {
     List,
     /// Update the farm's copy of a CI system's public signing keys, for all issuers that have the
     /// given URL
+    ///
+    /// The farm does this every hour, except for issuers that were added with --keys.
     #[command(after_help = examples![
         "stead issuer refresh https://token.actions.githubusercontent.com",
     ])]
     Refresh {
         /// Issuer URL, as passed to `stead issuer add --url`
         url: String,
-        /// JWKS file with the signing keys [default: fetched from the issuer URL with curl]
+        /// JWKS file with the signing keys [default: fetched from the issuer URL]
         #[arg(long, value_name = "FILE")]
         keys: Option<PathBuf>,
     },
@@ -92,7 +94,8 @@ struct Add {
     /// that `stead issuer list` prints]
     #[arg(long, value_name = "TEXT")]
     audience: Option<String>,
-    /// JWKS file with the signing keys [default: fetched from the issuer URL with curl]
+    /// JWKS file with the signing keys, which the farm then never refreshes [default: fetched from
+    /// the issuer URL, now and every hour]
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
     /// How long access lasts after authenticating with a token; at most 15m
@@ -147,6 +150,7 @@ async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
         claims,
         client: stands_for.clone(),
         ttl_ms,
+        keys_pinned: args.keys.is_some(),
         ..Default::default()
     };
     let request = v1::SetIssuerRequest { name, issuer: Some(issuer), jwks };
@@ -168,17 +172,23 @@ async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
 }
 
 fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Failure> {
-    let mut rows = vec![row(["NAME", "CLIENT", "URL", "CLAIMS", "AUDIENCE"])];
+    let mut rows = vec![row(["NAME", "CLIENT", "URL", "CLAIMS", "AUDIENCE", "KEYS"])];
     for (name, it) in issuers.into_iter().collect::<BTreeMap<_, _>>() {
         let claims: BTreeMap<_, _> = it.claims.into_iter().collect();
         if json {
             out::line(json!({
                 "name": name, "client": it.client, "url": it.url, "claims": claims, "pin": pin,
                 "audience": it.audience, "ttl_ms": it.ttl_ms, "key_ids": it.key_ids, "by": it.by,
+                "keys_pinned": it.keys_pinned, "keys_expire_ms": it.keys_expire_ms,
             }))?;
         }
         let claims: Vec<String> = claims.iter().map(|(key, it)| format!("{key}={it}")).collect();
-        rows.push(row([&name, &it.client, &it.url, &claims.join(" "), &it.audience]));
+        let keys = match it.keys_expire_ms {
+            Some(ms) => format!("valid until {} UTC", text::date(ms)),
+            None if it.keys_pinned => "pinned".to_owned(),
+            None => "never refreshed".to_owned(),
+        };
+        rows.push(row([&name, &it.client, &it.url, &claims.join(" "), &it.audience, &keys]));
     }
     let all = match rows.len() {
         _ if json => return Ok(()),
@@ -194,17 +204,7 @@ async fn jwks(url: &str, file: Option<&Path>) -> anyhow::Result<String> {
         let read = std::fs::read_to_string(file);
         return read.with_context(|| format!("cannot read `{}`", file.display()));
     }
-    let fetch = async {
-        let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-        let configuration: Value = serde_json::from_str(&curl::get(&at, None).await?)?;
-        let issuer = &configuration["issuer"];
-        ensure!(issuer == url, "the server reports its issuer as {issuer}; use exactly that URL");
-        let keys = configuration["jwks_uri"]
-            .as_str()
-            .context("the OpenID configuration has no `jwks_uri`")?;
-        curl::get(keys, None).await
-    };
-    fetch.await.with_context(|| {
+    steading_coordinator::fetch_jwks(url).await.with_context(|| {
         format!("cannot fetch the keys of `{url}` (pass --keys FILE to read them from a file)")
     })
 }

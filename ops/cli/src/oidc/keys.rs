@@ -43,17 +43,17 @@ enum Verb {
     /// List the keys that sign OIDC tokens, and when each becomes active
     #[command(after_help = examples!["stead keys list"])]
     List,
-    /// Print the public keys that verify release signatures, in PEM format and newest first, for
-    /// use with `stead verify --key` or cosign
-    #[command(after_help = examples!["stead keys export > farm.pem"])]
-    Export,
-    /// Rotate the key that signs OIDC tokens, or the key that signs releases
+    /// Print the public keys that verify the releases of a project's trusted runs, in PEM format and
+    /// newest first, for use with `stead verify --key` or cosign
+    #[command(after_help = examples!["stead keys export --project web > web.pem"])]
+    Export(crate::promotion::ExportKeys),
+    /// Rotate the key that signs OIDC tokens, or the keys that sign releases
     ///
     /// With DIR, create and publish a new OIDC key, which starts signing tomorrow. With --releases
-    /// or --stolen-since, create a new release key, which starts signing immediately.
+    /// or --stolen-since, replace the release keys of all projects immediately.
     #[command(after_help = examples![
         "stead keys rotate site",
-        "# Rotate the release key",
+        "# Rotate the release keys",
         "stead keys rotate --releases",
         "# Replace a release key that may have been stolen two days ago",
         "stead keys rotate --stolen-since 2d",
@@ -63,10 +63,10 @@ enum Verb {
         /// DIR/.well-known
         #[arg(required_unless_present_any = ["releases", "stolen_since"])]
         dir: Option<PathBuf>,
-        /// Rotate the release key; this also happens automatically once a year
+        /// Rotate the release keys; this also happens automatically once a year
         #[arg(long, conflicts_with_all = ["dir", "now"])]
         releases: bool,
-        /// Rotate the release key, and mark every release key that has been in use since TIME as
+        /// Rotate the release keys, and mark every release key that has been in use since TIME as
         /// compromised; TIME is a duration ago (12h, 7d) or a UTC time
         #[arg(long, value_name = "TIME", value_parser = text::since_ms, conflicts_with_all = ["dir", "now"])]
         stolen_since: Option<u64>,
@@ -89,7 +89,7 @@ pub(crate) async fn run(Keys { verb, farm, json }: Keys) -> Result<(), Failure> 
     match &verb {
         Verb::Publish { dir } => publish(&get().await?, dir, json),
         Verb::List => list(&get().await?, json),
-        Verb::Export => crate::promotion::export_keys(&farm, json).await,
+        Verb::Export(args) => crate::promotion::export_keys(&farm, args, json).await,
         Verb::Rotate { dir: None, stolen_since, .. } => {
             crate::promotion::rotate_key(&farm, *stolen_since, json).await
         }

@@ -280,8 +280,10 @@ pub struct Verify {
     /// verified, or in the nearest parent directory that has any]
     #[arg(long, value_name = "FILE")]
     pub provenance: Option<PathBuf>,
-    /// Require the release to come from this repository; recommended, because a farm signs the
-    /// releases of all its projects with the same key
+    /// Require the release to come from this project [default without --key: default]
+    #[arg(long, value_name = "NAME", env = "STEADING_PROJECT")]
+    pub project: Option<String>,
+    /// Require the release to come from this repository
     #[arg(long, value_name = "OWNER/NAME")]
     pub repository: Option<String>,
     /// Require the release to come from this branch or full ref; `*` is a wildcard
@@ -296,6 +298,21 @@ pub struct Verify {
     pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
+}
+
+#[derive(Args, Debug)]
+pub struct ExportKeys {
+    /// Project whose releases the keys verify
+    #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
+    pub project: String,
+    /// Print the keys for the project's releases that no trusted run built; anyone with the `run`
+    /// permission can create such a release
+    #[arg(long)]
+    pub untrusted: bool,
+    /// Print the farm's shared keys, which verify the audit trail and all provenance that Steading
+    /// 0.2.0 signed, for any project and branch
+    #[arg(long, conflicts_with = "untrusted")]
+    pub shared: bool,
 }
 
 #[derive(Args, Debug)]

@@ -4,6 +4,7 @@ use steading_coordinator::signing::pem;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
+use super::args::ExportKeys;
 use crate::args::Farm;
 use crate::exit::Failure;
 use crate::out::tell_line;
@@ -11,12 +12,19 @@ use crate::reach::Reach;
 use crate::text::date;
 use crate::{context, out};
 
-/// Prints those that were not stolen, the newest first: some verifiers read only one.
-pub(crate) async fn export_keys(farm: &Farm, json: bool) -> Result<(), Failure> {
-    print(&keys(&Reach::from(context::require(farm)?)).await?, json)
+/// Prints the selected keys that are not marked as stolen. The active key is first, because cosign
+/// reads only one key.
+pub(crate) async fn export_keys(farm: &Farm, args: &ExportKeys, json: bool) -> Result<(), Failure> {
+    let project = if args.shared { "" } else { &args.project };
+    let mut all = keys(&Reach::from(context::require(farm)?), project).await?;
+    // A project has no keys of its own until the farm's upgrade to feature level 14 is committed.
+    if all.iter().any(|key| key.trusted.is_some()) {
+        all.retain(|key| key.trusted.is_some_and(|trusted| trusted != args.untrusted));
+    }
+    print(&all, json)
 }
 
-/// Makes a key that signs from now on, and prints the same.
+/// Replaces the release keys of all projects.
 pub(crate) async fn rotate_key(
     farm: &Farm,
     stolen_since_ms: Option<u64>,
@@ -24,17 +32,26 @@ pub(crate) async fn rotate_key(
 ) -> Result<(), Failure> {
     let farm = Reach::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
-    let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
+    farm.ask("rotate the keys", &request, PromotionClient::rotate_release_key).await?;
     tell_line!(
-        "distribute these public keys to everyone who verifies releases; `stead release get` now \
-         signs provenance with the new key, and `stead release attach` updates the provenance in \
-         image registries"
+        "send the output of `stead keys export --project NAME` to everyone who verifies a \
+         project's releases; `stead release get` now signs provenance with the new key, and \
+         `stead release attach` updates the provenance in image registries"
     );
-    print(&all, json)
+    out::done(
+        json,
+        "release keys",
+        "rotated",
+        "rotated the release keys of all projects".to_owned(),
+    )
 }
 
-pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Failure> {
-    let request = v1::GetReleaseKeysRequest {};
+/// The farm's shared keys, followed by the keys of `project` unless it is empty.
+pub(super) async fn keys(
+    farm: &Reach,
+    project: &str,
+) -> Result<Vec<v1::release_keys::Key>, Failure> {
+    let request = v1::GetReleaseKeysRequest { project: project.to_owned() };
     let all = farm.ask("read the keys", &request, PromotionClient::get_release_keys);
     Ok(all.await?.keys)
 }

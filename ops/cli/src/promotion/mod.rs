@@ -11,7 +11,7 @@ use steading_coordinator::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
-pub use args::{Audit, Environment, Person, Promote, Release, Rollback, Verify, Word};
+pub use args::{Audit, Environment, ExportKeys, Person, Promote, Release, Rollback, Verify, Word};
 pub(crate) use environments::environment;
 pub(crate) use keys::{export_keys, rotate_key};
 pub(crate) use releases::release;

@@ -23,7 +23,7 @@ const ENDING: &str = ".intoto.jsonl";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Exits with 1 where it is refused.
-pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
+pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
     let ((sum, files), envelopes) =
         (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
     let (farm, known) = match &args.key {
@@ -33,8 +33,12 @@ pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
         }
         None => {
             let farm = Reach::farm(&args.coordinated).await?;
+            let project = args.project.get_or_insert_with(|| "default".to_owned());
             let known = Vec::from_iter(
-                keys(&farm).await?.into_iter().map(|it| (it.public.to_vec(), it.stolen_since_ms)),
+                keys(&farm, project)
+                    .await?
+                    .into_iter()
+                    .map(|it| (it.public.to_vec(), it.stolen_since_ms)),
             );
             (Some(farm), known)
         }
@@ -43,9 +47,17 @@ pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
         Vec::from_iter(known.iter().map(|it| it.0.clone())),
         anyhow!("the provenance file is empty"),
     );
+    let used = match &args.key {
+        Some(file) => format!("using the keys in `{}`", file.display()),
+        None => format!(
+            "using the keys of project `{}` (select another with --project)",
+            args.project.as_deref().unwrap_or_default()
+        ),
+    };
     for envelope in envelopes.lines().filter(|it| !it.trim().is_empty()) {
         let judged = async {
-            let (payload, key) = open(envelope.as_bytes(), IN_TOTO, &public)?;
+            let (payload, key) =
+                open(envelope.as_bytes(), IN_TOTO, &public).with_context(|| used.clone())?;
             let statement = judge(&payload, (&sum, files), &args)?;
             if let Some((farm, since_ms)) = farm.as_ref().zip(known[key].1) {
                 ensure!(
@@ -105,6 +117,12 @@ fn judge(
         args.untrusted || definition["internalParameters"]["trust"] == "trusted",
         "the release was not built by a trusted run, so anyone with the `run` permission in its \
          project could have built it; pass `--untrusted` to accept it"
+    );
+    // The shared key has signed the releases of all projects.
+    let project = definition["internalParameters"]["project"].as_str().unwrap_or("(unknown)");
+    ensure!(
+        args.project.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(project)),
+        "the release belongs to a different project: {project}"
     );
     ensure!(
         args.repository.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(said("repository"))),

@@ -11,6 +11,7 @@ pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] = &[
         Proposal::SetIssuer { name: f.text(), issuer: sets.then(|| issuer(f)) }
     },
     |f| Proposal::SetIssuerKeys { url: f.text(), keys: vec![key(f)] },
+    |f| Proposal::RefreshIssuerKeys { url: f.text(), keys: vec![key(f)] },
 ];
 
 pub(super) fn check(corpus: &mut Corpus) {
@@ -35,6 +36,8 @@ fn issuer(f: &mut Fill) -> Issuer {
         client: f.text(),
         ttl_ms: f.n(),
         by: principal(f),
+        pinned: f.since(20, |f| f.flags::<2>()[1]),
+        refreshed: f.since(20, |f| Some(time(f))),
     }
 }
 

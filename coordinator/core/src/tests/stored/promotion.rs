@@ -52,6 +52,13 @@ const PROMOTIONS: &[fn(&mut Fill) -> Promotion] = &[
         stolen_since: Some(time(f)),
         by: principal(f),
     },
+    |f| Promotion::AddProjectKey {
+        after: f.n(),
+        project: project_key(f),
+        trusted: f.flags::<1>()[0],
+        public: f.text().into(),
+        sealed: f.text().into(),
+    },
     |f| Promotion::SealAudit { before: f.text(), last: f.n(), segment: f.text() },
     |f| Promotion::NoteRefusal { by: principal(f), why: f.text() },
 ];
@@ -175,6 +182,8 @@ fn of_releases(corpus: &mut Corpus) {
         sealed: f.text().into(),
         from: time(f),
         stolen_since: Some(time(f)),
+        project: f.since(20, |f| Some(ProjectId::from_counter(f.n()))),
+        trusted: f.since(20, |f| f.flags::<1>()[0]),
     });
 }
 
