@@ -6,6 +6,8 @@ use std::process::Command;
 
 use crate::support::Place;
 
+mod origin;
+
 #[test]
 fn a_job_can_ask_git_what_it_builds() {
     let place = repository();

@@ -65,9 +65,9 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
     said.said("commits=1 tags=[]").said("has less history or fewer tags than requested");
-    // What it is told by the workflow comes along.
+    // With the input in the workflow, the source has the history. The tags are `origin`'s.
     let told = "- {uses: acme/setup@main, with: {fetch-depth: 0}}";
-    run(&place, told, &more).said("commits=5 tags=[v1.0]");
+    run(&place, told, &more).said("commits=5 tags=[v1.0\n").said("| v2]");
 }
 
 #[test]

@@ -16,9 +16,11 @@ use std::path::Path;
 use steading_model::Digest;
 use tempfile::TempDir;
 
+use self::changes::Index;
+use super::local::{FACTS, Local};
 use super::memory::{Memory, Pack};
 use super::program::Git;
-use super::repository::{CUT, Depth, INDEX, OBJECTS, is_ref};
+use super::repository::{CUT, Depth, INDEX, INNER, OBJECTS, is_ref};
 use super::{GitDirs, SourceError, State};
 use crate::blobs::held_tree;
 use crate::hash::FUNCTION;
@@ -31,6 +33,9 @@ const PACKS_MAX: usize = 12;
 
 /// Most refs that are told to git as known already: more only save bytes.
 const TIPS_MAX: usize = 1_000;
+
+/// Most unpushed commits that a shallow checkout includes beyond its depth.
+const UNPUSHED_MAX: usize = 1_000;
 
 /// What of a repository is to go with its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +50,8 @@ pub struct History {
     pub remote: Option<String>,
     /// A checkout may ask for submodules, so that their repositories go along, too.
     pub submodules: bool,
+    /// The repository was just fetched from the forge, so it has no local work.
+    pub is_from_forge: bool,
 }
 
 impl History {
@@ -65,11 +72,12 @@ impl History {
         if self.wants_all() {
             return vec!["refs/heads".to_owned(), self.remote(), "refs/tags".to_owned()];
         }
-        if self.depths.iter().any(|depth| depth.tags) {
-            return vec!["refs/tags".to_owned()];
+        if self.depths.is_empty() {
+            return Vec::new();
         }
-        let tag = self.tag().filter(|_| !self.depths.is_empty());
-        tag.map(str::to_owned).into_iter().collect()
+        let has_tags = self.depths.iter().any(|depth| depth.tags);
+        let tags = if has_tags { Some("refs/tags") } else { self.tag() };
+        tags.map(str::to_owned).into_iter().chain([self.remote()]).collect()
     }
 }
 
@@ -94,6 +102,8 @@ pub(super) fn take(
         field(root.to_string().as_bytes());
         field(commit.as_bytes());
         field(format!("{:?} {:?}", wanted.depths, wanted.tag()).as_bytes());
+        field(wanted.remote().as_bytes());
+        field(&[wanted.is_from_forge.into(), state.dirty.into()]);
         field(&state.refs);
         field(cut.as_bytes());
         state.submodules.values().flat_map(|it| &it.head).for_each(|head| field(head.as_bytes()));
@@ -141,6 +151,21 @@ struct End {
     shallow: BTreeSet<String>,
     /// Of some because the person has none, though the depth asks for them.
     is_cut: bool,
+    /// Commits whose parents are included. Empty for the full history.
+    inner: BTreeSet<String>,
+}
+
+impl End {
+    /// Moves the boundary below the `unpushed` commits. Git can deepen a history only from commits
+    /// that the remote has. `cut` is the boundary of the clone itself.
+    fn include(&mut self, unpushed: &[String], cut: &BTreeSet<String>) {
+        for line in unpushed {
+            self.shallow.extend(line.split(' ').map(str::to_owned));
+            let commit = line.split(' ').next().filter(|commit| !cut.contains(*commit));
+            self.inner.extend(commit.map(str::to_owned));
+        }
+        self.shallow.retain(|commit| !self.inner.contains(commit));
+    }
 }
 
 impl Taking<'_> {
@@ -155,11 +180,19 @@ impl Taking<'_> {
         let refs = self.refs()?;
         let mut folder = Folder::default();
         let (mut roots, mut shallow) = (BTreeSet::from([self.commit.to_owned()]), BTreeSet::new());
+        let (tracked, mut inner) = (self.tracked(), BTreeSet::new());
+        let unpushed = self.unpushed(&tracked)?;
         for depth in &self.wanted.depths {
-            let end = self.end(*depth, &refs, &cut)?;
+            let mut end = self.end(*depth, &refs, &cut)?;
+            let name = depth.name();
+            if depth.commits > 0 {
+                end.include(&unpushed, &cut);
+                let text = String::from_iter(end.inner.iter().map(|commit| format!("{commit}\n")));
+                folder.insert(&format!("{name}{INNER}"), file(self.store, text.as_bytes())?)?;
+            }
+            inner.append(&mut end.inner);
             roots.extend(end.refs.values().cloned());
             shallow.extend(end.shallow.iter().cloned());
-            let name = depth.name();
             folder.insert(&name, Entry::Folder(Folder::default()))?;
             if end.is_cut {
                 folder.insert(&format!("{name}{CUT}"), file(self.store, b"")?)?;
@@ -177,12 +210,14 @@ impl Taking<'_> {
                 folder.insert(&format!("{name}/shallow"), file(self.store, text.as_bytes())?)?;
             }
         }
+        // All depths share the packs, so one depth's boundary must not cut off a deeper one.
+        shallow.retain(|commit| !inner.contains(commit));
         if self.wanted.wants_all() {
             shallow = cut;
         }
         folder.insert(&format!("{OBJECTS}/info"), Entry::Folder(Folder::default()))?;
         let mut packs = self.history(&roots, &shallow, known)?;
-        let (index, changes) = self.index(files)?;
+        let Index { bytes: index, changes, filtered } = self.index(files)?;
         packs.extend(changes);
         for pack in &packs {
             for (kind, digest) in [("pack", pack.objects), ("idx", pack.index)] {
@@ -191,7 +226,36 @@ impl Taking<'_> {
             }
         }
         folder.insert(INDEX, file(self.store, &index)?)?;
+        let is_dirty = self.state.dirty || self.state.head.as_deref() != Some(self.commit);
+        let local = (!self.wanted.is_from_forge).then_some(Local { is_dirty, filtered, tracked });
+        folder.insert(FACTS, file(self.store, Local::encode(local.as_ref()).as_bytes())?)?;
         Ok(tree::save(self.store, &folder)?.root)
+    }
+
+    /// The remote's branches with their commits, as the clone last fetched them.
+    fn tracked(&self) -> BTreeMap<String, String> {
+        let (text, prefix) =
+            (String::from_utf8_lossy(&self.state.refs), self.wanted.remote() + "/");
+        let rows = text.lines().filter_map(|line| {
+            let (commit, name) = line.split_once(' ')?;
+            Some((name.strip_prefix(&prefix)?.to_owned(), commit.to_owned()))
+        });
+        rows.filter(|(name, _)| name != "HEAD").collect()
+    }
+
+    /// The run's commit and its ancestors that no branch of the remote contains, each followed by
+    /// its parents. Empty if the clone tracks no branch, or has more than [`UNPUSHED_MAX`] of them.
+    fn unpushed(&self, tracked: &BTreeMap<String, String>) -> Result<Vec<String>, SourceError> {
+        let is_pushed = self.wanted.is_from_forge || tracked.values().any(|it| it == self.commit);
+        if is_pushed || tracked.is_empty() {
+            return Ok(Vec::new());
+        }
+        let pushed = Vec::from_iter(tracked.values().map(|commit| format!("^{commit}")));
+        let input = self.input(pushed.iter().map(String::as_str).chain([self.commit]))?;
+        let most = format!("--max-count={}", UNPUSHED_MAX + 1);
+        let listed = self.git.run_with("rev-list", &[&most, "--parents", "--stdin"], input)?;
+        let lines = Vec::from_iter(String::from_utf8_lossy(&listed).lines().map(str::to_owned));
+        Ok(if lines.len() > UNPUSHED_MAX { Vec::new() } else { lines })
     }
 
     /// The refs that a clone of the person's repository would get. What the forge is known to
@@ -240,7 +304,12 @@ impl Taking<'_> {
                 let first = self.git.run_with("rev-list", &["--stdin", "--max-parents=0"], tips)?;
                 self.have_parents(String::from_utf8_lossy(&first).lines())?
             };
-            return Ok(End { refs: refs.clone(), shallow: cut.clone(), is_cut });
+            return Ok(End {
+                refs: refs.clone(),
+                shallow: cut.clone(),
+                is_cut,
+                inner: BTreeSet::new(),
+            });
         }
         let mut refs = refs.clone();
         refs.retain(|name, _| {
@@ -248,7 +317,8 @@ impl Taking<'_> {
                 && (depth.tags || Some(name.as_str()) == self.wanted.tag())
         });
         if refs.is_empty() && depth.commits == 1 {
-            return Ok(End { refs, shallow: [self.commit.to_owned()].into(), is_cut: false });
+            let shallow = [self.commit.to_owned()].into();
+            return Ok(End { refs, shallow, is_cut: false, inner: BTreeSet::new() });
         }
         let objects = refs.values().map(String::as_str).chain([self.commit]);
         let input = self.input(objects)?;
@@ -259,7 +329,7 @@ impl Taking<'_> {
             listed.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect();
         if depth.commits == 1 {
             let shallow = parents.into_keys().map(str::to_owned).collect();
-            return Ok(End { refs, shallow, is_cut: false });
+            return Ok(End { refs, shallow, is_cut: false, inner: BTreeSet::new() });
         }
         // Tags may name tags, so that what they stand for is asked of git.
         let input = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
@@ -278,7 +348,9 @@ impl Taking<'_> {
         let ends = level.into_iter().filter(|commit| !seen.contains(commit)).map(str::to_owned);
         let here = Vec::from_iter(cut.iter().map(String::as_str).filter(|it| seen.contains(it)));
         let is_cut = !here.is_empty() && self.have_parents(here.iter().copied())?;
-        Ok(End { refs, shallow: ends.chain(here.into_iter().map(str::to_owned)).collect(), is_cut })
+        let shallow = ends.chain(here.into_iter().map(str::to_owned)).collect();
+        let inner = seen.iter().filter(|it| !cut.contains(**it)).map(|it| (*it).to_owned());
+        Ok(End { refs, shallow, is_cut, inner: inner.collect() })
     }
 
     /// Whether one of these commits names any. A clone that was cut at its very first commit lacks nothing.

@@ -48,8 +48,9 @@ pub(super) struct Row {
 }
 
 /// Whether there are other bytes on the disk than in the object, which only the person's git can compare.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Filtered {
+    #[default]
     No,
     /// By Git LFS. A job's git believes it to be unchanged as long as nothing touches it.
     Large,

@@ -11,10 +11,12 @@
 mod git;
 mod history;
 mod index;
+mod local;
 mod memory;
 mod plain;
 mod program;
 mod repository;
+mod reuse;
 mod submodules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +39,9 @@ use steading_model::Digest;
 
 pub use git::GitDirs;
 pub use history::History;
+pub use local::{PushRefusal, Upstream};
 pub use repository::{Depth, Head, Laid, lay_out, quoted};
+pub use reuse::{is_checkout_of, reuse};
 pub use submodules::lay_out_submodules;
 
 /// What a source tree never holds: the farm's own state.

@@ -30,6 +30,7 @@
 //! If a Git filter other than LFS changed a file, the file is marked as assumed unchanged. Such a
 //! file may contain decrypted data, which must not be committed.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -39,7 +40,8 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use steading_model::{Digest, DigestFunction};
 
-use super::index;
+use super::local::{FACTS, Local, PIN_HOOK, PushRefusal, Upstream};
+use super::{index, reuse};
 use crate::dir::{Dir, Kind};
 use crate::remove::remove_at;
 use crate::store::Store;
@@ -51,6 +53,9 @@ pub(super) const INDEX: &str = "index";
 
 /// Behind the name of a depth, of an empty file: the person's own history ends before it.
 pub(super) const CUT: &str = ".cut";
+
+/// Suffix of a depth's name, for the file that lists the commits whose parents the depth includes.
+pub(super) const INNER: &str = ".inner";
 
 /// From a file's second until files are surely dated with the next one: their clock lags by a tick.
 const NEXT_SECOND: Duration = Duration::from_millis(1_020);
@@ -92,12 +97,14 @@ impl Depth {
 }
 
 /// The history that a checkout has got.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Laid {
     /// Another one than was asked for where that did not come along.
     pub depth: Depth,
     /// It has less even than that, for the source is a shallow clone.
     pub is_cut: bool,
+    pub upstream: Upstream,
+    pub push_refusal: Option<PushRefusal>,
 }
 
 /// What a checkout is of.
@@ -116,12 +123,15 @@ pub struct Head<'a> {
     pub url: &'a str,
     /// More lines of the repository's configuration.
     pub config: &'a str,
+    /// The checkout installs the Git LFS filter.
+    pub lfs: bool,
+    /// [`reuse`](fn@super::reuse) has prepared an earlier `.git`, which is extended and not replaced.
+    pub is_reused: bool,
 }
 
-/// Makes `.git` in a folder into which the source was just written. One that stood there is
-/// gone, but for its `modules`. Blocks; for up to a second where the source has files of Git LFS.
-///
-/// No program runs for it, and nothing that a job may have put there is read.
+/// Makes `.git` in a directory that the source was just written to. Unless [`Head::is_reused`] is
+/// set, only the `modules` of an existing `.git` are kept. Runs no program. Blocks, for up to a
+/// second if the source has Git LFS files.
 ///
 /// # Errors
 ///
@@ -149,9 +159,21 @@ pub fn lay_out(
     let depth = depth.or_else(|| there().max_by_key(|depth| depth.rank()));
     let depth = depth.ok_or_else(|| malformed("the Git repository has no history"))?;
 
+    let text_of = |name: &str| {
+        let Some(node) = parts.files.iter().find(|node| node.name == name) else { return Ok(None) };
+        let digest = wire_digest(node.digest.as_ref()).map_err(|why| malformed(&why))?;
+        let bytes = store.get(function, &digest)?.ok_or(TreeError::Missing(digest))?;
+        Ok::<_, TreeError>(Some(String::from_utf8_lossy(&bytes).into_owned()))
+    };
+    let local = Local::decode(&text_of(FACTS)?.unwrap_or_default());
+
     let is_folder = dest.kind(".git".as_ref()).map_err(failed("stat"))? == Some(Kind::Folder);
-    // Submodules that this checkout leaves alone have their repositories there.
+    // Refs in a reftable cannot be written without Git.
+    let is_reused =
+        head.is_reused && is_folder && dest.beneath(Path::new(".git/reftable")).is_err();
     match is_folder {
+        true if is_reused => Ok(()),
+        // Submodules that this checkout leaves alone have their repositories there.
         true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
         false => remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }
@@ -160,7 +182,12 @@ pub fn lay_out(
     let git = make(".git")?;
     let options = Materialize { owner, ..Materialize::WRITABLE };
     materialize_in(store, &folder(OBJECTS)?, &make(".git/objects")?, &options)?;
+    let earlier = is_reused.then(|| Earlier::take(&git)).transpose().map_err(failed("remove"))?;
     materialize_in(store, &folder(&depth.name())?, &git, &options)?;
+    if let Some(earlier) = &earlier {
+        let inner = text_of(&(depth.name() + INNER))?;
+        earlier.merge_into(&git, inner.as_deref(), owner).map_err(failed("write"))?;
+    }
     // Tools put files into these without making them.
     for path in [".git/hooks", ".git/info", ".git/refs/heads", ".git/refs/tags"] {
         make(path)?;
@@ -172,7 +199,19 @@ pub fn lay_out(
         put(&folder, name, format!("{}\n", head.commit).as_bytes(), owner)
             .map_err(failed("write"))?;
     }
-    put(&git, "config", config(head, refs.branch).as_bytes(), owner).map_err(failed("write"))?;
+    let mut settings = earlier.map_or_else(|| initial_config(head), |earlier| earlier.config);
+    settings.extend(refs.branch.map(branch_config));
+    settings += head.config;
+    let branch = refs.branch.unwrap_or(head.pulled);
+    let push_refusal = local.as_ref().and_then(|local| local.push_refusal(head.lfs));
+    settings.extend(push_refusal.map(PushRefusal::settings));
+    if let Some(pin) = local.as_ref().and_then(|local| local.pin(branch, head.commit)) {
+        settings += &pin;
+        let (hooks, hook) = (make(".git/hooks")?, PIN_HOOK.as_bytes());
+        put_with_mode(&hooks, "reference-transaction", hook, 0o755, owner)
+            .map_err(failed("write"))?;
+    }
+    put(&git, "config", settings.as_bytes(), owner).map_err(failed("write"))?;
     put(&git, "HEAD", refs.head.as_bytes(), owner).map_err(failed("write"))?;
 
     let index = parts.files.iter().find(|node| node.name == INDEX);
@@ -189,7 +228,47 @@ pub fn lay_out(
     }
     put(&git, "index", &index, owner).map_err(failed("write"))?;
     let cut = depth.name() + CUT;
-    Ok(Laid { depth, is_cut: parts.files.iter().any(|node| node.name == cut) })
+    let is_cut = parts.files.iter().any(|node| node.name == cut);
+    let upstream = local.map_or(Upstream::Forge, |local| local.upstream(branch));
+    Ok(Laid { depth, is_cut, upstream, push_refusal })
+}
+
+/// The files of a reused `.git` that the snapshot has as well.
+struct Earlier {
+    config: String,
+    packed_refs: String,
+    shallow: String,
+}
+
+impl Earlier {
+    fn take(git: &Dir) -> io::Result<Self> {
+        let [config, packed_refs, shallow] =
+            ["config", "packed-refs", "shallow"].map(|name| reuse::read(git, name));
+        git.remove("shallow")?;
+        Ok(Self { config, packed_refs, shallow })
+    }
+
+    /// Adds the earlier refs and shallow boundary to the snapshot's. `inner` lists the commits
+    /// whose parents the snapshot has; `None` means all commits.
+    fn merge_into(
+        &self,
+        git: &Dir,
+        inner: Option<&str>,
+        owner: Option<(u32, u32)>,
+    ) -> io::Result<()> {
+        let refs = reuse::read(git, "packed-refs");
+        let refs = reuse::packed_refs(self.packed_refs.lines().chain(refs.lines()));
+        put(git, "packed-refs", refs.as_bytes(), owner)?;
+        let Some(inner) = inner.map(|it| BTreeSet::from_iter(it.lines())) else { return Ok(()) };
+        let shallow = reuse::read(git, "shallow");
+        let earlier = self.shallow.lines().filter(|commit| !inner.contains(commit));
+        let all = BTreeSet::from_iter(earlier.chain(shallow.lines()));
+        if all.is_empty() {
+            return Ok(());
+        }
+        let text = String::from_iter(all.into_iter().flat_map(|commit| [commit, "\n"]));
+        put(git, "shallow", text.as_bytes(), owner)
+    }
 }
 
 /// Where the commit is known by which name, as `actions/checkout` leaves it.
@@ -231,25 +310,23 @@ pub(super) fn is_ref(name: &str) -> bool {
 }
 
 /// `gc.auto` alone does not keep git 2.54 from repacking in the background.
-fn config(head: &Head<'_>, branch: Option<&str>) -> String {
+fn initial_config(head: &Head<'_>) -> String {
     let (version, format) = match head.commit.len() {
         64 => (1, "[extensions]\n\tobjectformat = sha256\n"),
         _ => (0, ""),
     };
-    let branch = branch.map(|branch| {
-        let section = branch.replace('"', "\\\"");
-        let merge = as_git_writes(&format!("refs/heads/{branch}"));
-        format!("[branch \"{section}\"]\n\tremote = origin\n\tmerge = {merge}\n")
-    });
     format!(
         "[core]\n\trepositoryformatversion = {version}\n\tfilemode = true\n\tbare = false\n\
          \tlogallrefupdates = true\n{format}[remote \"origin\"]\n\turl = {}\n\
          \tfetch = +refs/heads/*:refs/remotes/origin/*\n[gc]\n\tauto = 0\n\
-         [maintenance]\n\tauto = false\n{}{}",
+         [maintenance]\n\tauto = false\n",
         as_git_writes(head.url),
-        branch.unwrap_or_default(),
-        head.config,
     )
+}
+
+fn branch_config(branch: &str) -> String {
+    let merge = as_git_writes(&format!("refs/heads/{branch}"));
+    format!("[branch {}]\n\tremote = origin\n\tmerge = {merge}\n", quoted(branch))
 }
 
 /// In quotes only where it may need them: `npm init` reads the file itself, and keeps them.
@@ -264,9 +341,26 @@ pub fn quoted(value: &str) -> String {
     format!("\"{value}\"")
 }
 
-fn put(folder: &Dir, name: &str, bytes: &[u8], owner: Option<(u32, u32)>) -> Result<(), io::Error> {
+/// Writes a file, replacing whatever has its name.
+pub(super) fn put(
+    folder: &Dir,
+    name: &str,
+    bytes: &[u8],
+    owner: Option<(u32, u32)>,
+) -> io::Result<()> {
+    put_with_mode(folder, name, bytes, 0o644, owner)
+}
+
+fn put_with_mode(
+    folder: &Dir,
+    name: &str,
+    bytes: &[u8],
+    mode: u32,
+    owner: Option<(u32, u32)>,
+) -> io::Result<()> {
+    folder.remove(name)?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
-    let mode = Mode::from_bits_truncate(0o644);
+    let mode = Mode::from_bits_truncate(mode);
     let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
     // Whatever the umask is.
     nix::sys::stat::fchmod(&file, mode)?;

@@ -145,7 +145,15 @@ pub fn lay_out_submodules(
         match own.filter(|_| is_wanted) {
             Some(own) => {
                 let own = wire_digest(own.digest.as_ref()).map_err(|why| malformed(&why))?;
-                let head = Head { commit, git_ref: "", pulled: "", url: "", config: "", ..*head };
+                let head = Head {
+                    commit,
+                    git_ref: "",
+                    pulled: "",
+                    url: "",
+                    config: "",
+                    is_reused: false,
+                    ..*head
+                };
                 lay_out(store, &own, &folder, &head, owner)?;
             }
             // An earlier checkout made it, and this one is to clean nothing.

@@ -8,24 +8,21 @@
 //!   programs to run.
 //! - A job in a container uses the machine's Git, because many images have none. The container's
 //!   Git is used only if the machine's Git cannot work for the image's user.
-//! - A checkout of the run's own branch gets the run's commit, whereas GitHub fetches the branch's
-//!   newest commit. With a fetch, provenance could name a commit that was not built, and
-//!   `stead run` would ignore unpushed changes.
+//! - A checkout that GitHub would take from the remote's current state starts from the run's source
+//!   too, and [`origin`] then brings it up to date. Local work thus reaches every checkout.
 //! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. simple-git 3.36.0,
 //!   which actions use, refuses to run if an action passes it an environment that sets Git
 //!   configuration through such variables.
 
 mod git;
 mod inputs;
+mod origin;
 mod programs;
 mod ssh;
 mod token;
 
-use std::io::Read as _;
-use std::path::Path;
-
 use steading_cas::Dir;
-use steading_cas::source::{self, Depth, Head};
+use steading_cas::source::{self, Depth, Head, Upstream};
 use steading_cas::tree::{Materialize, TreeError, materialize_in};
 use steading_model::{Digest, FailureClass};
 
@@ -35,14 +32,45 @@ use super::super::given::Work;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::{Done, With};
-use crate::workspace::leaves_workspace;
+use crate::workspace::{TOKEN_FILES, leaves_workspace};
 use inputs::{Checkout, Submodules, config, leaves};
 
-/// Most bytes that are read of a repository's settings.
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
+/// What [`run`] wrote from the run's source, for [`run_programs`].
+struct Written {
+    /// The source has less history than the checkout requests.
+    lacks_history: bool,
+    upstream: Upstream,
+}
 
-/// In the state that [`run`] leaves to [`run_programs`].
-const LACKS_HISTORY: &str = "lacks-history";
+impl Written {
+    const LACKS_HISTORY: &str = "lacks-history";
+    const FROM_FORGE: &str = "from-forge";
+    const TRACKED: &str = "tracked";
+
+    /// As entries of the step's state.
+    fn into_state(self) -> impl Iterator<Item = (String, String)> {
+        let upstream = match self.upstream {
+            Upstream::Forge => Some((Self::FROM_FORGE, String::new())),
+            Upstream::Tracked(commit) => Some((Self::TRACKED, commit)),
+            Upstream::Unknown => None,
+        };
+        let lacks = self.lacks_history.then(|| (Self::LACKS_HISTORY, String::new()));
+        upstream.into_iter().chain(lacks).map(|(name, value)| (name.to_owned(), value))
+    }
+
+    fn from_state(state: Vec<(String, String)>) -> Self {
+        let mut written = Self { lacks_history: false, upstream: Upstream::Unknown };
+        for (name, value) in state {
+            match &*name {
+                Self::LACKS_HISTORY => written.lacks_history = true,
+                Self::FROM_FORGE => written.upstream = Upstream::Forge,
+                Self::TRACKED => written.upstream = Upstream::Tracked(value),
+                _ => (),
+            }
+        }
+        written
+    }
+}
 
 /// Writes what the run has brought along.
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
@@ -54,7 +82,11 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         let (inside, clean, url) = (checkout.inside.clone(), checkout.clean, checkout.url.clone());
         let make = move || {
             let dest = workspace.open()?.make_beneath(&inside, owner)?;
-            if clean || !is_of(&dest, &url) { dest.clear() } else { Ok(()) }
+            // Without `clean`, Git needs the earlier index to update the files.
+            if !clean && source::is_checkout_of(&dest, &url) {
+                return Ok(());
+            }
+            reuse_or_clear(&dest, &url, clean, owner).map(drop)
         };
         let made = state.blocking(make).await.map_err(|error| config(&error.to_string()))?;
         made.map_err(|error| match leaves_workspace(&error) {
@@ -63,7 +95,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         })?;
         return Ok(end);
     }
-    let lacks_history = match put(state, host, &checkout, output).await {
+    let written = match put(state, host, &checkout, output).await {
         // What somebody removed behind the store's back is brought anew.
         Err(end) if end.class == Some(FailureClass::Cache) => {
             if let Ok(source) = state.spec.source.parse::<Digest>()
@@ -76,7 +108,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         }
         put => put?,
     };
-    end.state.extend(lacks_history.then(|| (LACKS_HISTORY.to_owned(), String::new())));
+    end.state.extend(written.into_state());
     state.source_at.clone_from(&checkout.inside);
     for (name, member) in [("ref", "ref"), ("commit", "sha")] {
         let value = state.github_member(member).unwrap_or_default();
@@ -88,18 +120,20 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
 /// Lets git do what is left to do, once [`run`] went well.
 pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: StepEnd) -> Done {
     let checkout = Checkout::read(work.state, with)?;
-    let lacks_history = end.state.pop_if(|(name, _)| name == LACKS_HISTORY).is_some();
-    end.outputs.extend(programs::run(work, &checkout, lacks_history).await?);
+    let written = Written::from_state(std::mem::take(&mut end.state));
+    let outputs = programs::run(work, &checkout, &written).await?;
+    end.outputs.retain(|(name, _)| outputs.iter().all(|(newer, _)| newer != name));
+    end.outputs.extend(outputs);
     Ok(end)
 }
 
-/// Answers whether less history came along than is wanted.
+/// Writes the run's source and its `.git` into the workspace.
 async fn put(
     state: &JobState<'_>,
     host: &Host<'_>,
     checkout: &Checkout,
     output: &mut StepOutput,
-) -> Result<bool, StepEnd> {
+) -> Result<Written, StepEnd> {
     let digest = |text: &str| text.parse::<Digest>().map_err(|error| config(&error.to_string()));
     let source = digest(&state.spec.source)?;
     let repository = match state.spec.git.as_str() {
@@ -140,29 +174,34 @@ async fn put(
             "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"
         );
     }
-    // One that is played is nobody's, and no merge. A fork's branch may be called like any of `origin`'s.
-    let head = &state.spec.contexts["github"]["event"]["pull_request"]["head"];
-    let is_played = head.get("repo").is_none() && head["sha"] == *commit;
-    // The base stays where it is, or nothing would differ from it.
-    let is_apart = |name: &String| state.github_member("base_ref").as_ref() != Some(name);
-    let pulled =
-        state.github_member("head_ref").filter(|it| is_played && is_apart(it)).unwrap_or_default();
+    let pulled = checkout.pulled.clone().unwrap_or_default();
     let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,
         Submodules::Recursive => u32::MAX,
     };
+    let lfs = checkout.lfs;
     let put = move || {
         // Opened once: what a process of the job does to its name does not move it.
         let dest = workspace.open().and_then(|root| root.make_beneath(&inside, owner))?;
-        // As the action has it: another repository's files, or nobody's, never stay.
-        if clean || (repository.is_some() && !is_of(&dest, &url)) {
-            dest.clear()?;
-        }
+        let is_reused = match repository {
+            Some(_) => reuse_or_clear(&dest, &url, clean, owner)?,
+            None if clean => dest.clear().map(|()| false)?,
+            None => false,
+        };
         let summary = materialize_in(&store, &source, &dest, &options)?;
         let (commit, git_ref, url) = (&*commit, &*git_ref, &*url);
-        let head =
-            Head { commit, git_ref, pulled: &pulled, depth, submodules, url, config: &settings };
+        let head = Head {
+            commit,
+            git_ref,
+            pulled: &pulled,
+            depth,
+            submodules,
+            url,
+            config: &settings,
+            lfs,
+            is_reused,
+        };
         let Some(root) = repository else { return anyhow::Ok((summary, None, Vec::new())) };
         let laid = source::lay_out(&store, &root, &dest, &head, owner)?;
         Ok((summary, Some(laid), source::lay_out_submodules(&store, &root, &dest, &head, owner)?))
@@ -182,7 +221,9 @@ async fn put(
         })?;
     drop((tree, history));
 
-    let (is_cut, laid) = (laid.is_some_and(|it| it.is_cut), laid.map(|it| it.depth));
+    let upstream = laid.as_ref().map_or(Upstream::Unknown, |it| it.upstream.clone());
+    let push_refusal = laid.as_ref().and_then(|it| it.push_refusal);
+    let (is_cut, laid) = (laid.as_ref().is_some_and(|it| it.is_cut), laid.map(|it| it.depth));
     let git = match laid {
         Some(_) if is_cut => "with the history of a shallow clone".to_owned(),
         Some(Depth { commits: 0, .. }) => "with full history".to_owned(),
@@ -192,6 +233,9 @@ async fn put(
             .to_owned(),
     };
     output.line(&format!("Checked out {} {git}", super::files(summary.files)));
+    if let Some(refusal) = push_refusal.filter(|_| !checkout.is_nowhere) {
+        output.line(&format!("`git push` is disabled because {}", refusal.explanation()));
+    }
     if !lacking.is_empty() {
         output.warning(&format!(
             "fetching `{}` from the remote, without local changes: a submodule is included in \
@@ -209,16 +253,21 @@ async fn put(
             depth.commits
         ));
     }
-    Ok(is_lacking)
+    Ok(Written { lacks_history: is_lacking, upstream })
 }
 
-/// Whether a checkout of this repository is in the folder.
-fn is_of(folder: &Dir, url: &str) -> bool {
-    let mut settings = String::new();
-    let file = folder.file(Path::new(".git/config"));
-    let read = file.and_then(|file| file.take(CONFIG_BYTES_MAX).read_to_string(&mut settings));
-    let mut urls = settings.lines().filter_map(|line| line.trim_start().strip_prefix("url = "));
-    read.is_ok() && urls.any(|known| known == url || known == source::quoted(url))
+/// Keeps the `.git` of an earlier checkout of `url`, and returns whether there was one. As with the
+/// original action, any other content is removed even without `clean`.
+fn reuse_or_clear(
+    dest: &Dir,
+    url: &str,
+    clean: bool,
+    owner: Option<(u32, u32)>,
+) -> std::io::Result<bool> {
+    if source::is_checkout_of(dest, url) && source::reuse(dest, clean, TOKEN_FILES, owner).is_ok() {
+        return Ok(true);
+    }
+    dest.clear().map(|()| false)
 }
 
 /// Whether less came than was asked for.

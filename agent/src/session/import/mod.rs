@@ -255,6 +255,7 @@ impl Import<'_> {
             blobs.local().cloned().ok_or_else(|| passing("the agent has no local blob store"))?;
         let history = History {
             submodules: false,
+            is_from_forge: true,
             remote: None,
             depths,
             commit: Some(imported.commit.clone()),

@@ -25,9 +25,18 @@ const POINTER_BYTES_MAX: u64 = 1024;
 /// Of a larger file with another filter it is not found out whether that has left it as it was.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 
+/// The index of a snapshot.
+pub(super) struct Index {
+    pub(super) bytes: Vec<u8>,
+    /// The objects that no commit has.
+    pub(super) changes: Option<Pack>,
+    /// The strongest kind of filter that wrote any file.
+    pub(super) filtered: Filtered,
+}
+
 impl Taking<'_> {
-    /// The index of the source as it was taken, and the objects that no commit has.
-    pub(super) fn index(&self, files: &Folder) -> Result<(Vec<u8>, Option<Pack>), SourceError> {
+    /// Builds the index of the snapshot's `files`.
+    pub(super) fn index(&self, files: &Folder) -> Result<Index, SourceError> {
         let tracked: HashMap<Cow<'_, str>, Tracked<'_>> = Tracked::all(&self.state.index)
             .map(|tracked| (text_of(tracked.path), tracked))
             .collect();
@@ -73,11 +82,12 @@ impl Taking<'_> {
                 rows.push(Row { path, mode, object, skipped, filtered: Filtered::No });
             }
         }
+        let filtered = rows.iter().map(|row| row.filtered).max().unwrap_or_default();
         let index = index::encode(rows);
         let index = index.ok_or_else(|| {
             self.git.failed("ls-files", "its output has invalid object IDs".to_owned())
         })?;
-        Ok((index, changes))
+        Ok(Index { bytes: index, changes, filtered })
     }
 
     /// What a filter of the person's settings wrote, as Git LFS does, is not what a job's git

@@ -377,7 +377,17 @@ impl OwnHead {
     fn borrowed(&self) -> Head<'_> {
         let Self { commit, git_ref, depth } = self;
         let (depth, url) = (*depth, "https://forge.example/o/r");
-        Head { commit, git_ref, pulled: "", depth, url, config: "", submodules: 0 }
+        Head {
+            commit,
+            git_ref,
+            pulled: "",
+            depth,
+            url,
+            config: "",
+            submodules: 0,
+            lfs: false,
+            is_reused: false,
+        }
     }
 }
 

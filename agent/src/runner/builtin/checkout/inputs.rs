@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
 use steading_cas::source::Depth;
-use steading_model::FailureClass;
+use steading_model::{FailureClass, is_commit};
 
 use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
@@ -21,6 +21,14 @@ pub(super) struct Checkout {
     pub(super) at: Option<String>,
     /// The ref under which the run's source is checked out.
     pub(super) named: String,
+    /// The run's own branch or tag, if `ref` names it. The checkout follows it to its newest commit.
+    pub(super) follows: Option<String>,
+    /// The branch of a simulated pull request, which is at the run's commit whatever `origin` has.
+    pub(super) pulled: Option<String>,
+    /// The head commit of the run's pull request.
+    pub(super) pull_head: Option<String>,
+    /// The job has `needs`, so an earlier job may have pushed.
+    pub(super) has_earlier_jobs: bool,
     /// Relative to the workspace.
     pub(super) inside: PathBuf,
     pub(super) clean: bool,
@@ -118,6 +126,29 @@ impl Checkout {
             true => format!("refs/heads/{git_ref}"),
             false => state.github_member("ref").unwrap_or_default(),
         };
+        let follows = match is_head {
+            true => Some(format!("refs/heads/{git_ref}")),
+            false => state.github_member("ref").filter(|_| !is_commit(git_ref)),
+        };
+        // A pull request's ref may have gained commits that nobody approved. A promotion or
+        // rollback deploys the commit that built the release.
+        let is_promotion =
+            github["event_name"] == "workflow_dispatch" && !github["event"]["release"].is_null();
+        let follows = follows.filter(|name| {
+            elsewhere.is_none()
+                && !git_ref.is_empty()
+                && !name.starts_with("refs/pull/")
+                && !is_promotion
+        });
+        // A simulated pull request has no merge commit and no head repository. A real one may be
+        // from a fork, whose branch can have the name of any branch of `origin`.
+        let is_simulated =
+            github["event"]["pull_request"]["head"].get("repo").is_none() && *head == github["sha"];
+        // The base branch stays where it is, or nothing would differ from it.
+        let pulled = state
+            .github_member("head_ref")
+            .filter(|name| is_simulated && github["base_ref"] != **name);
+        let pull_head = head.as_str().filter(|_| is_head).map(str::to_owned);
         // The run's own repository is where its source came from.
         let known = state
             .github_member("repositoryUrl")
@@ -146,6 +177,12 @@ impl Checkout {
             elsewhere,
             at,
             named,
+            follows,
+            pulled,
+            pull_head,
+            has_earlier_jobs: state.spec.contexts["needs"]
+                .as_object()
+                .is_some_and(|it| !it.is_empty()),
             inside: destination(&state.workspace.seen().workspace, path)?,
             clean: flag(with, "clean", true),
             depth: depth(with),
@@ -173,6 +210,11 @@ impl Checkout {
             submodules,
             repository,
         })
+    }
+
+    /// Whether the result depends on the current state of `origin`, and not only on the run's commit.
+    pub(super) fn asks_origin(&self) -> bool {
+        !self.is_nowhere && (self.follows.is_some() || self.depth.tags)
     }
 
     /// How steps call its folder, as git does: without a slash at the end.

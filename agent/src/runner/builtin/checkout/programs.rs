@@ -8,20 +8,13 @@ use steading_model::is_commit;
 use super::super::super::end::StepEnd;
 use super::super::super::given::{Work, add_to_path};
 use super::super::super::state::path_text;
-use super::git::{FETCH_TRIES, Git, refused};
+use super::git::{Git, refused};
 use super::inputs::{Checkout, Submodules, config};
-use super::ssh;
 use super::token::{self, Include, header};
-use crate::uses::stays;
+use super::{Written, ssh};
 
-const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
-const TAGS: &str = "+refs/tags/*:refs/tags/*";
-
-const BRING: &str = "to include the history in the run's source, set the checkout inputs in the \
-    workflow file itself and start the run from a clone that has that history";
-
-/// What git says where origin has a branch `fix/a`, and the run's is `fix`: 2.39 of packed refs only the first, 2.56 only the second.
-const CLASH: [&str; 2] = ["exists; cannot create", "some local refs could not be updated"];
+pub(super) const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
+pub(super) const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
 const RENEW: &str = include_str!("renew.sh");
 
@@ -38,11 +31,12 @@ struct Kept {
 pub(super) async fn run(
     mut work: Work<'_, '_, '_>,
     checkout: &Checkout,
-    lacks_history: bool,
+    written: &Written,
 ) -> Result<Outputs, StepEnd> {
     let state = &mut work.state;
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
-    if checkout.elsewhere.is_none() && (!more && !lacks_history || state.spec.git.is_empty()) {
+    let fetches = written.lacks_history || checkout.asks_origin();
+    if checkout.elsewhere.is_none() && (!more && !fetches || state.spec.git.is_empty()) {
         return match checkout.sparse.is_empty() {
             true => Ok(Outputs::new()),
             false => Err(config(
@@ -86,7 +80,7 @@ pub(super) async fn run(
     token::write(state, checkout, "")?;
     ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);
-    let done = check_out(git, &Kept { includes, ssh }, lacks_history).await;
+    let done = check_out(git, &Kept { includes, ssh }, written).await;
     let kept = ssh::forget(state, checkout).and(token::keep(state, checkout));
     done.and_then(|outputs| kept.map(|_| outputs))
 }
@@ -94,16 +88,14 @@ pub(super) async fn run(
 async fn check_out(
     mut git: Git<'_, '_>,
     kept: &Kept,
-    lacks_history: bool,
+    written: &Written,
 ) -> Result<Outputs, StepEnd> {
     let checkout = git.checkout;
     let Some(wanted) = &checkout.elsewhere else {
-        if lacks_history {
-            git.deepen().await?;
-        }
+        let newer = git.catch_up(written).await?;
         git.leave_out().await?;
         git.bring_files(kept, false).await?;
-        return Ok(Outputs::new());
+        return Ok(Outputs::from_iter(newer.map(|commit| ("commit".to_owned(), commit))));
     };
     git.begin(kept).await?;
     let (name, start) = git.fetch(wanted).await?;
@@ -207,7 +199,6 @@ impl Git<'_, '_> {
         };
         // An earlier checkout may have left less than is wanted now.
         let is_shallow = commits == 0
-            && !self.checkout.clean
             && self.ask(&["rev-parse", "--is-shallow-repository"]).await?.trim() == "true";
         let from = self.checkout.at.as_ref().unwrap_or(&wanted);
         if self.checkout.at.is_some() && commits == 0 {
@@ -258,46 +249,6 @@ impl Git<'_, '_> {
             return Ok((format!("refs/remotes/pull/{pull}"), None));
         }
         Ok((wanted, None))
-    }
-
-    /// Fetches the history that has not come along. A commit that was not pushed has none there, and goes on without.
-    async fn deepen(&mut self) -> Result<(), StepEnd> {
-        let Depth { commits, tags } = self.checkout.depth;
-        let commit = self.ask(&["rev-parse", "HEAD"]).await?;
-        // The largest is what `--unshallow` means.
-        let depth = format!("--depth={}", if commits == 0 { i32::MAX as u32 } else { commits });
-        let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags"];
-        arguments.extend(["--no-recurse-submodules", &depth, "origin", commit.trim()]);
-        arguments
-            .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
-        let own = self.checkout.named.replacen("refs/heads/", "refs/remotes/origin/", 1);
-        let was = self.ask(&["rev-parse", "--quiet", "--verify", &own]).await.ok();
-        // A person hears of it at once, and works on without a network.
-        let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
-        let is_final = |said: &str| stays(said) || CLASH.iter().any(|it| said.contains(it));
-        for left in (0..FETCH_TRIES).rev() {
-            match self.ask(&arguments).await {
-                Ok(_) => break,
-                Err(end) if !refused(&end) => return Err(end),
-                Err(_) if !insists || is_final(&self.complaint) => {
-                    self.output.warning(&format!(
-                        "the checkout has less history or fewer tags than requested, and git \
-                         cannot fetch the rest; {BRING}"
-                    ));
-                    break;
-                }
-                Err(end) if left == 0 => {
-                    return Err(StepEnd { message: format!("{}; {BRING}", end.message), ..end });
-                }
-                Err(_) => self.pause().await,
-            }
-        }
-        // The run's own branch or tag may be elsewhere there.
-        let there = ["rev-parse", "--quiet", "--verify", &format!("{own}^{{commit}}")];
-        if !own.starts_with("refs/") || !self.ask(&there).await.is_ok_and(|it| it != commit) {
-            return Ok(());
-        }
-        self.run(&["update-ref", &own, was.as_ref().unwrap_or(&commit).trim()]).await
     }
 
     /// Of a branch, or else a tag.

@@ -1,0 +1,14 @@
+#!/bin/sh
+# Written by Steading. Keeps origin/BRANCH at the run's unpushed commit when a fetch would move it
+# to a commit that lacks the unpushed work.
+[ "$1" = committed ] || exit 0
+read -r ref commit pushed <<END
+$(git config steading.unpushed)
+END
+while read -r _ new name; do
+  [ "$name" = "$ref" ] && [ "$new" != "$commit" ] || continue
+  base=$(git merge-base "$commit" "$new" 2>/dev/null)
+  if [ "$new" = "$pushed" ] || [ "${base:-$commit}" != "$commit" ]; then
+    git update-ref "$ref" "$commit" </dev/null
+  fi
+done

@@ -1,0 +1,143 @@
+//! How a snapshot of a user's clone differs from the remote, and the Git settings that keep those
+//! differences from causing harm in a job.
+//!
+//! # Design
+//!
+//! - A checkout whose files differ from a fresh clone's cannot push, because any commit that a step
+//!   makes could publish them. The setting is `pushInsteadOf`, which applies to every remote and
+//!   URL. A `pre-push` hook would be skipped by `--no-verify` and `core.hooksPath`, and would make
+//!   `git lfs install` fail.
+//! - A job sees unpushed commits as if they had been pushed: `origin/BRANCH` is at the run's commit.
+//!   A fetch would move that ref back, and a step that compares branches would then find no changes.
+//!   No refspec prevents this, so a `reference-transaction` hook restores the ref.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::index::Filtered;
+use super::repository::quoted;
+
+/// The file in the repository's tree that holds [`Local`].
+pub(super) const FACTS: &str = "local";
+
+/// The hook that keeps `origin/BRANCH` at an unpushed commit. It reads the [`PIN_SECTION`].
+pub(super) const PIN_HOOK: &str = include_str!("keep-unpushed.sh");
+pub(super) const PIN_SECTION: &str = "[steading]";
+
+/// Start of the section that refuses pushes. Git's error message quotes the section's URL.
+pub(super) const REFUSAL_SECTION: &str = "[url \"/push-refused-because-the-checkout-has-";
+
+/// Content of [`FACTS`] for a commit that was fetched from the forge.
+const FROM_FORGE: &str = "forge\n";
+
+/// The local state of a user's clone.
+#[derive(Debug, Default)]
+pub(super) struct Local {
+    /// The files differ from the run's commit.
+    pub(super) is_dirty: bool,
+    pub(super) filtered: Filtered,
+    /// The remote's branches with their commits, as the clone last fetched them.
+    pub(super) tracked: BTreeMap<String, String>,
+}
+
+/// Where the run's branch was on the remote, as far as the snapshot knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Upstream {
+    /// The run's commit itself came from the forge.
+    Forge,
+    /// The user's clone last saw the branch at this commit.
+    Tracked(String),
+    /// The user's clone does not track the branch.
+    Unknown,
+}
+
+/// Why a checkout cannot push.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PushRefusal {
+    Uncommitted,
+    /// A filter such as git-crypt wrote files, and the job's Git cannot reverse it.
+    Filtered,
+    /// The checkout has the content of Git LFS files, but not the filter that makes pointers.
+    LargeFiles,
+}
+
+impl Local {
+    /// The content of [`FACTS`]. `None` stands for a commit that was fetched from the forge.
+    pub(super) fn encode(local: Option<&Self>) -> String {
+        let Some(local) = local else { return FROM_FORGE.to_owned() };
+        let mut text = String::from(if local.is_dirty { "dirty\n" } else { "" });
+        text += match local.filtered {
+            Filtered::No => "",
+            Filtered::Large => "lfs\n",
+            Filtered::Otherwise => "filtered\n",
+        };
+        for (branch, commit) in &local.tracked {
+            let _ = writeln!(text, "{commit} {branch}");
+        }
+        text
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let mut local = (text != FROM_FORGE).then(Self::default)?;
+        for line in text.lines() {
+            match line {
+                "dirty" => local.is_dirty = true,
+                "lfs" => local.filtered = Filtered::Large,
+                "filtered" => local.filtered = Filtered::Otherwise,
+                _ => local.tracked.extend(
+                    line.split_once(' ').map(|(commit, name)| (name.to_owned(), commit.to_owned())),
+                ),
+            }
+        }
+        Some(local)
+    }
+
+    pub(super) fn upstream(&self, branch: &str) -> Upstream {
+        self.tracked.get(branch).cloned().map_or(Upstream::Unknown, Upstream::Tracked)
+    }
+
+    pub(super) fn push_refusal(&self, has_lfs_filter: bool) -> Option<PushRefusal> {
+        match self.filtered {
+            _ if self.is_dirty => Some(PushRefusal::Uncommitted),
+            Filtered::Otherwise => Some(PushRefusal::Filtered),
+            Filtered::Large if !has_lfs_filter => Some(PushRefusal::LargeFiles),
+            Filtered::Large | Filtered::No => None,
+        }
+    }
+
+    /// The settings for [`PIN_HOOK`], if the remote's `branch` is not at `commit`.
+    pub(super) fn pin(&self, branch: &str, commit: &str) -> Option<String> {
+        let pushed = self.tracked.get(branch).map_or("", String::as_str);
+        (!branch.is_empty() && !self.tracked.is_empty() && pushed != commit).then(|| {
+            let value = quoted(&format!("refs/remotes/origin/{branch} {commit} {pushed}"));
+            format!("{PIN_SECTION}\n\tunpushed = {value}\n")
+        })
+    }
+}
+
+impl PushRefusal {
+    /// The reason and the remedy, for the job's log.
+    pub fn explanation(self) -> &'static str {
+        match self {
+            Self::Uncommitted => {
+                "the run's source has uncommitted changes or untracked files; commit, stash or \
+                 ignore them"
+            }
+            Self::Filtered => {
+                "the run's source has files that a Git filter such as git-crypt has decoded; \
+                 start the run from a clone without that filter"
+            }
+            Self::LargeFiles => "the run's source has Git LFS files; set `lfs: true`",
+        }
+    }
+
+    /// Settings that send every push to a path that does not exist.
+    pub(super) fn settings(self) -> String {
+        let reason = match self {
+            Self::Uncommitted => "uncommitted-changes",
+            Self::Filtered => "decrypted-or-filtered-files",
+            Self::LargeFiles => "lfs-files-without-lfs-true",
+        };
+        format!("{REFUSAL_SECTION}{reason}/\"]\n\tpushInsteadOf = \"\"\n")
+    }
+}
