@@ -6,9 +6,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::intake::submission::Submission;
+use crate::intake::submission::{Server, Submission};
 
-/// Where no forge told of the event; tools build links from it.
+/// The server of a repository that is on GitHub, or on no server.
 const SERVER_URL: &str = "https://github.com";
 const API_URL: &str = "https://api.github.com";
 
@@ -29,8 +29,9 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
         "" => format!("git://github.com/{repository}.git"),
         url => url.to_owned(),
     };
+    let server = submission.server.clone().or_else(|| server_of_remote(submission));
     let (server_url, api_url) =
-        submission.server.as_ref().map_or((SERVER_URL, API_URL), |it| (&it.url, &it.api_url));
+        server.as_ref().map_or((SERVER_URL, API_URL), |it| (&it.url, &it.api_url));
     let has_secrets = submission.has_secrets || !submission.secrets.is_empty();
     let mut context = json!({
         "event": event(submission, owner, name, actor, git_ref, sha, inputs),
@@ -67,6 +68,27 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
         }
     }
     context
+}
+
+/// The server of a submitted repository, unless it is GitHub. Actions send the token there.
+fn server_of_remote(submission: &Submission) -> Option<Server> {
+    let (scheme, rest) = submission.repository_url.split_once("://")?;
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let host = format!(".{}", authority.split(':').next()?.to_ascii_lowercase());
+    // An SSH configuration may call it `github.com-work`.
+    let is_github = host.split(['-', '_']).next().is_some_and(|it| it.ends_with(".github.com"));
+    if is_github || !["http", "https"].contains(&scheme) {
+        return None;
+    }
+    // A server can be installed below a path, which precedes `OWNER/NAME`.
+    let below = path.trim_end_matches('/').rsplitn(3, '/').nth(2).unwrap_or_default();
+    let url = format!("{scheme}://{authority}/{below}").trim_end_matches('/').to_owned();
+    let api_url = match submission.file.split('/').next() {
+        _ if host.ends_with(".ghe.com") => format!("{scheme}://api.{authority}"),
+        Some(".gitea" | ".forgejo") => format!("{url}/api/v1"),
+        _ => format!("{url}/api/v3"),
+    };
+    Some(Server { url, api_url })
 }
 
 /// The event's payload: what was given, with what every payload has.

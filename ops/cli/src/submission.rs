@@ -31,6 +31,7 @@ use crate::part;
 use crate::played::{self, Event, Known};
 use crate::services::Pipelines;
 use crate::text::{clean, count, full_ref};
+pub(crate) use remote::name_of;
 use remote::{remote, repository, url_of};
 
 /// Warnings that are shown before a run begins: it is not what somebody asked for.
@@ -144,16 +145,6 @@ pub fn prepare(
         matrix: args.matrix.clone(),
         ..Default::default()
     };
-    if request.secrets.contains_key("GITHUB_TOKEN")
-        && uses_actions
-        && let Some(host) = remote::other_forge(&request.repository_url)
-    {
-        out::tell(format!(
-            "warning: the remote `origin` is on {}, but third-party actions send GITHUB_TOKEN to \
-             github.com\n",
-            clean(host)
-        ));
-    }
     tell_of_variables(&request);
     if event.is_played && request.r#ref.is_empty() {
         request.r#ref = played::own_ref(&request, &found.source).unwrap_or_default();

@@ -130,16 +130,27 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
 }
 
 #[test]
-fn who_gives_the_token_of_another_forge_hears_where_actions_take_it() {
+fn actions_are_pointed_at_the_forge_that_origin_is_on() {
     let place = crate::checkout::repository();
-    place.write("act/action.yml", says("here", ""));
-    place.write("ci.yml", crate::checkout::pipeline("- uses: actions/checkout@v6\n- uses: ./act"));
-    for (origin, warns) in
-        [("git@github.company.com:o/r", true), ("git@github.com-work:o/r", false)]
-    {
+    let workflow = crate::checkout::pipeline("- run: echo $GITHUB_SERVER_URL $GITHUB_API_URL");
+    for (origin, file, want) in [
+        ("git@github.com-work:o/r", "ci.yml", "https://github.com https://api.github.com"),
+        (
+            "git@github.example:o/r",
+            "ci.yml",
+            "https://github.example https://github.example/api/v3",
+        ),
+        ("git@intranet:o/r", "ci.yml", "https://intranet https://intranet/api/v3"),
+        ("https://a.ghe.com/o/r", "ci.yml", "https://a.ghe.com https://api.a.ghe.com"),
+        (
+            "http://me:key@f.example:3000/git/o/r.git",
+            ".gitea/workflows/ci.yml",
+            "http://f.example:3000/git http://f.example:3000/git/api/v1",
+        ),
+    ] {
+        place.write(file, &workflow);
         git(&place, &["config", "remote.origin.url", origin]);
-        let said = place.run(&["run", "ci.yml", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
-        assert_eq!(said.err.contains("send GITHUB_TOKEN to github.com"), warns, "{said}");
+        place.run(&["run", file, "--verbose"]).ended(0).said(&format!("| {want}\n"));
     }
 }
 

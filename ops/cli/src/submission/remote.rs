@@ -1,6 +1,7 @@
 //! Which repository a tree is of, by the remote of its git.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use steading_cas::source::GitDirs;
 
@@ -45,12 +46,14 @@ pub(super) fn remote(source: &Path) -> Option<String> {
         return Some(url.to_owned());
     }
     // It may be short for another by `url.BASE.insteadOf`, where people keep tokens, too.
-    let long = played::git(source, &["remote", "get-url", "--", &name]).map(|it| url_of(it.trim()));
-    long.filter(|it| !it.is_empty() && !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
+    let long = played::git(source, &["remote", "get-url", "--", &name]);
+    let long = long.as_deref().map_or(url, str::trim);
+    let long = Some(url_of(long)).filter(|it| !it.is_empty()).or_else(|| resolve_alias(long));
+    long.filter(|it| !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
 }
 
 /// The last two parts of a URL's path.
-fn name_of(url: &str) -> Option<String> {
+pub(crate) fn name_of(url: &str) -> Option<String> {
     let path = url.trim_end_matches('/').trim_end_matches(".git");
     let mut parts = path.rsplit(['/', ':', '@']);
     let (name, owner) = (parts.next()?, parts.next()?);
@@ -83,13 +86,19 @@ pub(super) fn url_of(remote: &str) -> String {
     }
 }
 
-/// The server of what [`url_of`] gave, unless it is GitHub: also by a name of ssh's settings, as `github.com-work`.
-pub(super) fn other_forge(url: &str) -> Option<&str> {
-    let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
-    let host = rest.split(['/', ':']).next()?;
-    let name = format!(".{}", host.to_ascii_lowercase());
-    let is_github = name.split(['-', '_']).next().is_some_and(|it| it.ends_with(".github.com"));
-    (!is_github).then_some(host)
+/// The HTTPS URL of an SSH remote whose host may be an alias in the user's SSH configuration.
+fn resolve_alias(remote: &str) -> Option<String> {
+    let (server, path) = match remote.split_once("://") {
+        Some((_, rest)) => rest.split_once('/')?,
+        None => remote.split_once(':')?,
+    };
+    let alias = server.rsplit('@').next()?.split(':').next()?;
+    let settings = Command::new("ssh").args(["-G", "--", alias]).stdin(Stdio::null()).output();
+    let settings = String::from_utf8(settings.map(|it| it.stdout).unwrap_or_default()).ok()?;
+    let host = settings.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(alias);
+    // GitHub serves SSH on port 443 under this name.
+    let host = if host == "ssh.github.com" { "github.com" } else { host };
+    Some(format!("https://{host}/{}", path.trim_start_matches('/')))
 }
 
 #[cfg(test)]
@@ -100,7 +109,7 @@ mod tests {
     fn a_remote_is_found_from_a_worktree_under_any_name_and_without_its_token() {
         let dir = played::tests::repository();
         for (commands, want) in [
-            ("worktree add linked; remote add up f:a/b", Some("f:a/b")),
+            ("worktree add linked; remote add up f:a/b", Some("https://f/a/b")),
             ("config url.https://me:key@f.example/.insteadOf f:", Some("https://f.example/a/b")),
             ("remote add other /c", None),
             ("remote add upstream /u", Some("/u")),
