@@ -1,7 +1,36 @@
-//! Which events start a pipeline: the filters of `on:`.
+//! Which events start a workflow, by the filters of `on:`, and which events bring untrusted code.
+
+use serde_json::Value;
 
 use crate::glob::Pattern;
 use crate::pipeline::Trigger;
+
+/// Dependabot's login. Its runs are untrusted, because they run dependencies that nobody reviewed.
+pub const DEPENDABOT: &str = "dependabot[bot]";
+
+/// Whether a payload from GitHub, Gitea or Forgejo is about code from a fork, from Dependabot or
+/// from no branch. `repository` is the base repository if the payload names none.
+pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
+    let text = |pointer| payload.pointer(pointer).and_then(Value::as_str);
+    if text("/pull_request/user/login") == Some(DEPENDABOT) || is_of_no_branch(payload) {
+        return true;
+    }
+    let head = payload.pointer("/pull_request/head/repo");
+    let Some(head) = head.or_else(|| payload.pointer("/workflow_run/head_repository")) else {
+        return false;
+    };
+    let base = text("/pull_request/base/repo/full_name").or_else(|| text("/repository/full_name"));
+    // The base repository may be a fork itself. A deleted head repository is `null`.
+    let name = head["full_name"].as_str();
+    name.is_none_or(|name| !name.eq_ignore_ascii_case(base.unwrap_or(repository)))
+}
+
+/// Whether the payload's pull request was pushed without a fork or a branch (AGit). On Gitea and
+/// Forgejo, every reader of a repository can do that, and the payload names it as the head repository.
+pub fn is_of_no_branch(payload: &Value) -> bool {
+    let it = &payload["pull_request"];
+    it["head"]["ref"].as_str().is_some_and(|name| name.starts_with("refs/pull/")) || it["flow"] == 1
+}
 
 /// What happened, as far as `on:` tells pipelines apart by it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -143,7 +172,7 @@ fn fits(patterns: &[Pattern], name: &str) -> bool {
 
 /// The refs whose caches a run looks into, by its `github` context: its own, then the target of its pull request and the
 /// default branch, each once.
-pub fn refs_of(github: &serde_json::Value) -> Vec<String> {
+pub fn refs_of(github: &Value) -> Vec<String> {
     let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
     let mut refs = vec![text("/ref").to_owned()];
     for branch in [text("/base_ref"), text("/event/repository/default_branch")] {

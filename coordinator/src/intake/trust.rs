@@ -14,6 +14,8 @@
 use serde_json::Value;
 use steading_core::{Project, Repository, State, Tenancy, matches};
 use steading_model::Trust;
+use steading_pipeline::event::is_untrusted;
+pub(crate) use steading_pipeline::event::{DEPENDABOT, is_of_no_branch};
 use tonic::Status;
 
 use crate::intake::submission::{Received, Submission};
@@ -29,9 +31,6 @@ pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
     "fork",
     "watch",
 ];
-
-/// What it proposes comes from other people's packages.
-pub(crate) const DEPENDABOT: &str = "dependabot[bot]";
 
 /// The run's place in the project, and what its submitter may not expect of that.
 ///
@@ -100,13 +99,6 @@ pub(crate) fn of_event(project: &Project, received: &Received) -> Tenancy {
             scope,
         ),
     }
-}
-
-/// Whether the payload's pull request was pushed without a fork and without a branch (AGit). Whoever may read a
-/// repository of Forgejo or Gitea can do that, and the payload names that repository as its head's.
-pub(crate) fn is_of_no_branch(payload: &Value) -> bool {
-    let it = &payload["pull_request"];
-    it["head"]["ref"].as_str().is_some_and(|name| name.starts_with("refs/pull/")) || it["flow"] == 1
 }
 
 /// What a forge says of a job of its own CI.
@@ -198,24 +190,10 @@ fn of_another_repository(project: &Project, submission: &Submission) -> Option<S
         .then(|| format!("`{repository}` is not a repository of project `{}`", project.name))
 }
 
-/// By the event's own words, as GitHub, Forgejo and Gitea have them.
+/// Whether the submission's actor or event marks it as untrusted.
 fn is_of_a_stranger(received: &Received) -> bool {
-    let (submission, event) = (&received.submission, &received.submission.event);
-    let text = |pointer| event.pointer(pointer).and_then(Value::as_str);
-    if submission.actor == DEPENDABOT
-        || text("/pull_request/user/login") == Some(DEPENDABOT)
-        || is_of_no_branch(event)
-    {
-        return true;
-    }
-    let head = event.pointer("/pull_request/head/repo");
-    let Some(head) = head.or_else(|| event.pointer("/workflow_run/head_repository")) else {
-        return false;
-    };
-    let base = text("/pull_request/base/repo/full_name").or_else(|| text("/repository/full_name"));
-    // The repository may be a fork itself. One that was deleted is `null`.
-    let name = head["full_name"].as_str();
-    name.is_none_or(|name| !name.eq_ignore_ascii_case(base.unwrap_or(&submission.repository)))
+    let submission = &received.submission;
+    submission.actor == DEPENDABOT || is_untrusted(&submission.event, &submission.repository)
 }
 
 /// What the runs of one pull request have in common. Not its branch: many forks call theirs alike.

@@ -1,6 +1,8 @@
 //! `stead submit`: a pipeline for a farm. With `--wait` this is the line that a CI
 //! server calls.
 
+mod forks;
+
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -52,9 +54,15 @@ const STORE_BYTES_MAX: u64 = 10 << 30;
 /// # Errors
 ///
 /// [`Failure`] for a bad pipeline, or a farm that refuses or stays away.
-pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     let started = Instant::now();
     let farm = context::require(&args.farm)?;
+    if !matches!(args.trust, Some(args::Trust::Foreign))
+        && let Some(reason) = forks::distrust(args.trust)
+    {
+        tell_line!("note: submitting with `--trust foreign`: {reason}");
+        args.trust = Some(args::Trust::Foreign);
+    }
     let event =
         Event { name: args.event.clone(), payload: args.event_payload.clone(), is_played: false };
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;

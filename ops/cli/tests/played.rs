@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use crate::checkout::{commit, git, repository};
+use crate::checkout::{commit, git, pipeline, repository};
 use crate::farm::Farm;
 use crate::support::{Place, Said, wait_for};
 
@@ -121,7 +121,7 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
 #[test]
 fn the_only_remote_stands_for_the_forge_whatever_its_name() {
     let place = repository();
-    git(&place, &["remote", "add", "up", "https://forge.example/acme/anvil"]);
+    git(&place, &["remote", "add", "up", "/unreachable/acme/anvil"]);
     // It has gone on there.
     let base = git(&place, &["commit-tree", "-p", "HEAD", "-m", "two", "HEAD^{tree}"]);
     let base = base.trim_end();
@@ -257,6 +257,39 @@ fn what_is_submitted_is_a_push_with_a_warning_and_a_later_run_here_is_not_overlo
     assert!(!ask(&["logs"]).said("[push]").err.contains("--data-dir"));
     ask(&["run", "p.yml"]);
     ask(&["logs"]).said("[push]").said("for local runs, pass `--data-dir .steading/state`");
+}
+
+#[test]
+fn a_fork_that_another_ci_system_submits_is_untrusted() {
+    let (farm, place) = (Farm::start(), repository());
+    place.write("ci.yml", pipeline("- run: 'true'"));
+    place.write("fork.json", r#"{"pull_request": {"head": {"repo": {"full_name": "eve/r"}}}}"#);
+    let buildkite = "BUILDKITE_PULL_REQUEST=7 BUILDKITE_REPO=git@f.example:o/r.git";
+    let gitlab = "CI_MERGE_REQUEST_PROJECT_ID=1 CI_MERGE_REQUEST_SOURCE_PROJECT_ID";
+    for (env, more, is_untrusted) in [
+        ("CHANGE_FORK=eve".to_owned(), "", true),
+        ("CHANGE_FORK=eve".to_owned(), "--trust own", true),
+        ("GITHUB_EVENT_PATH=fork.json GITHUB_REPOSITORY=o/r".to_owned(), "", true),
+        ("GITHUB_EVENT_PATH=fork.json GITHUB_REPOSITORY=eve/r".to_owned(), "", false),
+        (format!("{gitlab}=2"), "", true),
+        (format!("{gitlab}=1"), "", false),
+        (format!("{buildkite} BUILDKITE_PULL_REQUEST_REPO=https://f.example/eve/r"), "", true),
+        (format!("{buildkite} BUILDKITE_PULL_REQUEST_REPO=https://f.example/o/r"), "", false),
+        ("BUILDKITE_PULL_REQUEST=false SYSTEM_PULLREQUEST_ISFORK=False".to_owned(), "", false),
+        ("DRONE_PULL_REQUEST=7".to_owned(), "", true),
+        ("DRONE_PULL_REQUEST=7".to_owned(), "--trust own", false),
+    ] {
+        let mut submit = place.stead(&["submit", "ci.yml", "--coordinator", &farm.endpoint]);
+        submit
+            .args(more.split_whitespace())
+            .envs(env.split(' ').filter_map(|it| it.split_once('=')));
+        let said = Said::of(submit.output().unwrap()).ended(0);
+        assert_eq!(
+            said.err.contains("this run is untrusted"),
+            is_untrusted,
+            "{env} {more}: {said}"
+        );
+    }
 }
 
 #[test]

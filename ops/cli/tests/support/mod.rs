@@ -73,6 +73,8 @@ impl Place {
         {
             command.env_remove(name);
         }
+        // The tests themselves may run for a pull request from a fork.
+        command.env_remove("GITHUB_EVENT_PATH").env_remove("GITHUB_HEAD_REF");
         // What somebody logged into here is none of a test's.
         command.env("XDG_CONFIG_HOME", self.path().join("config"));
         command

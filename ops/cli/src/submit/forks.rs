@@ -1,0 +1,82 @@
+//! Detects that the CI system that runs `stead submit` is building code from a fork.
+//!
+//! CI systems report this only through their own environment variables. If they show a pull request
+//! but not its source repository, the code counts as a fork's unless the submitter passes `--trust`.
+
+use serde_json::Value;
+use steading_pipeline::event::is_untrusted;
+
+use crate::args::Trust;
+use crate::guest::variable;
+use crate::submission::name_of;
+
+/// Set only for a pull request from a fork.
+const FORK_FLAGS: [&str; 3] = [
+    "CHANGE_FORK",               // Jenkins multibranch pipelines
+    "CIRCLE_PR_REPONAME",        // CircleCI
+    "SYSTEM_PULLREQUEST_ISFORK", // Azure Pipelines
+];
+
+/// A pull request's source repository, and the repository that is built.
+const REPOSITORIES: [(&str, &str); 8] = [
+    ("CI_MERGE_REQUEST_SOURCE_PROJECT_ID", "CI_MERGE_REQUEST_PROJECT_ID"),
+    ("CI_EXTERNAL_PULL_REQUEST_SOURCE_REPOSITORY", "CI_EXTERNAL_PULL_REQUEST_TARGET_REPOSITORY"),
+    ("BUILDKITE_PULL_REQUEST_REPO", "BUILDKITE_REPO"),
+    ("TRAVIS_PULL_REQUEST_SLUG", "TRAVIS_REPO_SLUG"),
+    ("SEMAPHORE_GIT_PR_SLUG", "SEMAPHORE_GIT_REPO_SLUG"),
+    ("APPVEYOR_PULL_REQUEST_HEAD_REPO_NAME", "APPVEYOR_REPO_NAME"),
+    // Jenkins plugins: GitHub Pull Request Builder, and GitLab.
+    ("ghprbAuthorRepoGitUrl", "ghprbGhRepository"),
+    ("gitlabSourceRepoHttpUrl", "gitlabTargetRepoHttpUrl"),
+];
+
+/// Set for every pull request. They decide only if nothing names the source repository.
+const PULL_REQUEST_FLAGS: [&str; 6] = [
+    "GITHUB_HEAD_REF",
+    "CI_MERGE_REQUEST_PROJECT_ID",
+    "BUILDKITE_PULL_REQUEST",
+    "DRONE_PULL_REQUEST",
+    "CI_COMMIT_PULL_REQUEST", // Woodpecker
+    "GERRIT_CHANGE_NUMBER",
+];
+
+/// The payload file of GitHub, Gitea and Forgejo Actions.
+const EVENT_PATH: &str = "GITHUB_EVENT_PATH";
+
+/// Why the submission must be untrusted, if the environment shows that. `trust` is `--trust`.
+pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
+    let flag = |name: &&str| variable(name).is_some_and(|it| !it.eq_ignore_ascii_case("false"));
+    let fork = |name| {
+        Some(format!("{name} shows that this CI job builds untrusted code, such as a fork's"))
+    };
+    if let Some(name) = FORK_FLAGS.into_iter().find(flag) {
+        return fork(name);
+    }
+    let payload = variable(EVENT_PATH).and_then(|path| std::fs::read(path).ok());
+    let payload = payload.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
+    let own = variable("GITHUB_REPOSITORY").unwrap_or_default();
+    if payload.as_ref().is_some_and(|payload| is_untrusted(payload, &own)) {
+        return fork(EVENT_PATH);
+    }
+    let mut is_source_known = payload.is_some();
+    for (source, target) in REPOSITORIES {
+        let Some(repository) = repository_in(source) else { continue };
+        if Some(repository) != repository_in(target) {
+            return fork(source);
+        }
+        is_source_known = true;
+    }
+    let name = PULL_REQUEST_FLAGS.into_iter().find(flag)?;
+    (!is_source_known && trust.is_none()).then(|| {
+        format!(
+            "{name} shows a pull request, but not its source repository; if it is not from a \
+             fork, pass `--trust own`"
+        )
+    })
+}
+
+/// The repository that a variable names, in the same form for its SSH and HTTPS URLs.
+fn repository_in(name: &str) -> Option<String> {
+    let value = variable(name)?.to_ascii_lowercase();
+    Some(name_of(&value).unwrap_or(value))
+}
