@@ -53,24 +53,42 @@ pub struct Repository {
 
 record! { Repository { definition, is_known, listed } }
 
-/// Where a branch, a tag or an open pull request was last heard to be.
+/// The last known commit of a branch, a tag or an open pull request.
+///
+/// Rows whose name does not start with `refs/` record which releases and merge queue entries the
+/// farm has already seen, so that a webhook and a poll do not both start runs for them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) commit: String,
+    /// See [`Move::base`].
+    pub(crate) base: String,
 }
 
-record! { Head { commit } }
+record! { Head { commit; base } }
 
-/// A head that is elsewhere now. An empty commit: it is not there.
+/// A change to a head. An empty commit means that the head does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Move {
     /// A full ref; of a pull request `refs/pull/N/head`.
     pub head: String,
     pub before: String,
     pub after: String,
+    /// The base branch of a pull request, also in an event that changes no head. Empty for other
+    /// refs, and in rows from before level 14.
+    pub base: String,
 }
 
-record! { Move { head, before, after } }
+record! { Move { head, before, after; base } }
+
+impl Move {
+    /// The head that holds the time from which polls look for a repository's releases.
+    pub const RELEASES_SINCE: &str = "releases";
+
+    pub fn new(head: &str, before: &str, after: &str) -> Self {
+        let [head, before, after] = [head, before, after].map(str::to_owned);
+        Self { head, before, after, base: String::new() }
+    }
+}
 
 /// What is known of a workflow of the default branch without asking for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

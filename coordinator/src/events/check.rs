@@ -175,7 +175,7 @@ impl Events {
             project.name, link.row.forge
         );
         let mut pushes = state.events_of(project.id).rev().map(|(_, it)| &it.definition);
-        let last = pushes.find(|it| it.repository == *name && !it.moved.head.is_empty());
+        let last = pushes.find(|it| it.repository == *name && it.moved.head.starts_with("refs/"));
         let now = self.replica.view();
         let is_behind = refs.iter().any(|(head, commit)| now.head(name, head) != commit);
         match link.api.hooks(found, &url).await {

@@ -10,6 +10,9 @@ use steading_proto::forge::{ForgeError, Method, RequestBuilder, ask, request, se
 /// Pages of a list that are read.
 const PAGES_MAX: usize = 40;
 
+/// The number of releases that a poll reads, in one request.
+const RELEASES_MAX: usize = 30;
+
 /// What a repository's row has sealed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Secrets {
@@ -114,6 +117,16 @@ impl Api {
 
     pub(super) async fn pull(&self, found: &Found, number: u64) -> Result<Value, ForgeError> {
         ask(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await
+    }
+
+    /// The newest releases, including drafts.
+    pub(super) async fn releases(&self, found: &Found) -> Result<Vec<Value>, ForgeError> {
+        if found.shown["has_releases"] == false {
+            return Ok(Vec::new());
+        }
+        let path =
+            format!("repos/{}/releases?per_page={RELEASES_MAX}&limit={RELEASES_MAX}", found.name);
+        Ok(ask::<Option<_>>(self.call(Method::GET, &path)?).await?.unwrap_or_default())
     }
 
     /// Those that go to this address.

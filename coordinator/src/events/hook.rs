@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use steading_base::now_ms;
-use steading_core::{Cause, Move, NewEvent, Proposal, Rejection, Request};
+use steading_core::{Cause, Move, NewEvent, Rejection, Request};
 use steading_model::{Digest, Forge, Principal};
 use tokio::time::Instant;
 
@@ -49,13 +49,12 @@ impl Events {
         };
         let event = match of.read(kind, &mut payload) {
             Err(why) => return Ok(why),
+            Ok(News::Unwanted { moved, why }) => {
+                self.note(name, &[moved]).await?;
+                return Ok(why);
+            }
             Ok(News::Gone(moved)) => {
-                let gone = Proposal::NoteHeads {
-                    repository: name.to_owned(),
-                    moves: vec![moved],
-                    is_all: false,
-                };
-                self.replica.propose(gone).await?;
+                self.note(name, &[moved]).await?;
                 if kind == "delete" {
                     // Gitea 1.25.5 retargets the pull requests that had this branch as their base,
                     // and sends no webhook for that.
@@ -68,7 +67,7 @@ impl Events {
             Ok(News::Event(event)) => *event,
         };
         let known = state.head(name, &event.moved.head);
-        let Move { head, before, after } = &event.moved;
+        let Move { head, before, after, .. } = &event.moved;
         // Only GitHub's push webhooks carry the time of the push. In Gitea 1.25.5,
         // `repository.updated_at` is the time of the previous push. Also, only GitHub's pull
         // request webhooks name the previous head.
@@ -79,7 +78,11 @@ impl Events {
         };
         let is_doubted =
             self.doubts(name, head, known == after && known != before && kind == "push");
-        if !after.is_empty() && known != after && (!follows || is_doubted) {
+        if head.starts_with("refs/")
+            && !after.is_empty()
+            && known != after
+            && (!follows || is_doubted)
+        {
             if !self.is_there(&link, &event).await {
                 return Ok(self.leave_to_poll(
                     name,

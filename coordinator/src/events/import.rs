@@ -13,8 +13,6 @@
 //!   request was retargeted to another branch since its commit was last tested. For other pull
 //!   requests the comparison would be unreliable, because the payload's `base.sha` is often older
 //!   than the merge.
-//! - The replicated state does not store a pull request's base branch. The previous base is read
-//!   from the payload of the last event that started runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -131,8 +129,23 @@ impl Events {
         })
     }
 
-    /// Whether a pull request has another base than when its commit was last tested, be it that the move came to
-    /// nothing or was not heard of.
+    /// The base branch of a pull request event. An event from before level 14 has the base only in
+    /// its payload, so the result is `None` once the garbage collector has deleted that payload.
+    pub(super) async fn base_of(
+        &self,
+        project: ProjectId,
+        event: &Event,
+    ) -> anyhow::Result<Option<String>> {
+        let base = &event.definition.moved.base;
+        if !base.is_empty() {
+            return Ok(Some(base.clone()));
+        }
+        Ok(self.payload_of(project, event).await?.ok().map(|it| text(&it, BASE).to_owned()))
+    }
+
+    /// Whether a pull request's base differs from the base that its commit was last tested with.
+    /// This also detects a change whose own event failed or was lost. An unknown base counts as
+    /// different.
     async fn is_moved(
         &self,
         state: &State,
@@ -147,8 +160,7 @@ impl Events {
         let earlier = || alike(state, of).filter(|it| it.0 < number).map(|it| it.1);
         let tested = earlier().filter(|it| runs_of(state, it).next().is_some()).last();
         let Some(tested) = tested.or_else(|| earlier().next()) else { return Ok(false) };
-        let before = self.payload_of(project, tested).await?;
-        Ok(before.is_ok_and(|before| text(&before, BASE) != text(payload, BASE)))
+        Ok(self.base_of(project, tested).await?.as_deref() != Some(text(payload, BASE)))
     }
 
     /// None: it is being imported.

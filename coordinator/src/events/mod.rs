@@ -3,9 +3,9 @@
 //!
 //! | | |
 //! | --- | --- |
-//! | what comes in | `hook`, `poll`, `clock`, `person`; `payload` reads what forges say |
+//! | what comes in | `hook`, `poll` with `releases`, `clock`, `person`; `payload` reads what forges say |
 //! | from an event to its runs | `import`, then `start` |
-//! | what goes out | `tell` to forges, `notify` to webhooks |
+//! | what goes out | `tell` to forges, `notify` with `template` to webhooks |
 //! | who does these when | `keeper` |
 //!
 //! Each step is derived from the state and can be repeated: a new leader goes on wherever the last one stopped.
@@ -20,8 +20,10 @@ mod notify;
 mod payload;
 mod person;
 mod poll;
+mod releases;
 mod start;
 mod tell;
+mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

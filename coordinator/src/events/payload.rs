@@ -1,7 +1,7 @@
 //! What a forge's payload comes to. The header that names its kind is not signed, so the body has to fit it.
 
 use serde_json::Value;
-use steading_core::{Cause, Move, NewEvent, State};
+use steading_core::{Cause, LEVEL_FOURTEENTH, Move, NewEvent, State};
 use steading_model::limits::{REF_BYTES_MAX, head};
 use steading_model::{Digest, Forge};
 use steading_pipeline::event::PULL_REQUEST_DEFAULT;
@@ -18,12 +18,25 @@ const DRAFT_PREFIXES: [&str; 2] = ["WIP:", "[WIP]"];
 const TITLE_BYTES_MAX: usize = 200;
 const WORD_BYTES_MAX: usize = 60;
 
+/// The prefix of the head that records the `merge_group` event of a merge queue's branch. The
+/// branch's own head records its `push` event.
+pub(super) const QUEUED: &str = "merge_group/";
+
+/// The activities that publishing a release can cause.
+pub(super) const RELEASE_ACTIVITIES: [&str; 4] =
+    ["created", "prereleased", "released", "published"];
+
+/// The value of a [`release_head`].
+pub(super) const SEEN: &str = "seen";
+
 #[derive(Debug)]
 pub(super) enum News {
     /// Its payload is still to be stored.
     Event(Box<NewEvent>),
     /// A head has gone, and nothing runs for that.
     Gone(Move),
+    /// No workflow has this activity as a trigger. The move records that the farm has seen it.
+    Unwanted { moved: Move, why: String },
 }
 
 /// Where a payload is from.
@@ -89,25 +102,20 @@ impl Of<'_> {
             "push" => (self.push(event, payload), "/repository/pushed_at"),
             "pull_request" => (self.pull_request(event, payload), "/pull_request/updated_at"),
             "release" if payload["release"]["updated_at"].is_string() => {
-                (release(event, payload), "/release/updated_at")
+                (self.release(event, payload), "/release/updated_at")
             }
             "release" if activity == "published" => {
-                (release(event, payload), "/release/published_at")
+                (self.release(event, payload), "/release/published_at")
             }
-            "release" => (release(event, payload), "/none"),
-            "merge_group" => (merge_group(event, payload), "/merge_group/head_commit/timestamp"),
+            "release" => (self.release(event, payload), "/none"),
+            "merge_group" => {
+                (self.merge_group(event, payload), "/merge_group/head_commit/timestamp")
+            }
             // Gitea 1.25.5 sends a `push` webhook for a deleted tag, but not for a deleted branch.
             "delete" if is_gitea && payload["ref_type"] == "branch" && payload["sha"].is_null() => {
                 let head = format!("refs/heads/{}", text(payload, "/ref"));
-                let before = self.state.head(self.repository, &head).to_owned();
-                (
-                    is_ref(&head).then_some(News::Gone(Move {
-                        head,
-                        before,
-                        after: String::new(),
-                    })),
-                    "/none",
-                )
+                let before = self.state.head(self.repository, &head);
+                (is_ref(&head).then(|| News::Gone(Move::new(&head, before, ""))), "/none")
             }
             "ping" => return Err("ping received".to_owned()),
             _ if EVENTS_OF_STRANGERS.contains(&kind) => {
@@ -137,10 +145,15 @@ impl Of<'_> {
         match self.is_wanted(&event, payload) {
             true => Ok(News::Event(event)),
             false if event.activity == "closed" => Ok(News::Gone(event.moved)),
-            false => Err(format!(
-                "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
-                event.activity
-            )),
+            false => {
+                let why = format!(
+                    "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
+                    event.activity
+                );
+                // An edit that starts no run must not stand in for `published`.
+                let moved = if event.activity == "edited" { Move::default() } else { event.moved };
+                Ok(News::Unwanted { moved, why })
+            }
         }
     }
 
@@ -177,8 +190,7 @@ impl Of<'_> {
             }
             false => (before, after),
         };
-        let moved =
-            Move { head: git_ref.to_owned(), before: before.to_owned(), after: after.to_owned() };
+        let moved = Move::new(git_ref, before, after);
         if after.is_empty() {
             return Some(News::Gone(moved));
         }
@@ -198,20 +210,17 @@ impl Of<'_> {
         let base = format!("refs/heads/{}", text(it, "/base/ref"));
         let commit = head_of(it).filter(|_| is_ref(&base))?;
         let name = format!("refs/pull/{pull}/head");
-        let known = self.state.head(self.repository, &name).to_owned();
+        let known = self.state.head(self.repository, &name);
         let moved = match event.activity.as_str() {
-            "closed" => Move { head: name.clone(), before: known, after: String::new() },
+            "closed" => Move::new(&name, known, ""),
             activity if PULL_REQUEST_DEFAULT.contains(&activity) => {
                 let before =
                     Some(text(payload, "/before")).filter(|it| is_commit(it) && !known.is_empty());
-                Move {
-                    head: name.clone(),
-                    before: before.map_or(known, str::to_owned),
-                    after: commit.to_owned(),
-                }
+                Move::new(&name, before.unwrap_or(known), commit)
             }
             _ => Move::default(),
         };
+        let moved = Move { base: text(it, "/base/ref").to_owned(), ..moved };
         let merged = Some(text(it, "/merge_commit_sha"))
             .filter(|merge| it["merged"] == true && is_commit(merge));
         let (git_ref, commit) = match merged {
@@ -235,25 +244,57 @@ impl Of<'_> {
             ..event
         })))
     }
+
+    fn release(&self, event: NewEvent, payload: &Value) -> Option<News> {
+        let it = &payload["release"];
+        let git_ref = Some(format!("refs/tags/{}", text(it, "/tag_name")))
+            .filter(|name| is_ref(name) && it["draft"] == false)?;
+        let (moved, title) = (self.release_move(it, &event.activity), title(text(it, "/name")));
+        Some(News::Event(Box::new(NewEvent { git_ref, moved, title, ..event })))
+    }
+
+    /// The move with which an event records a release's activity, or is rejected as a duplicate.
+    fn release_move(&self, release: &Value, activity: &str) -> Move {
+        // Gitea reports a draft that is published for an existing tag as `edited`.
+        let is_edit = self.forge != Forge::GitHub && activity == "edited";
+        let recorded = if is_edit { "published" } else { activity };
+        if self.state.feature_level() < LEVEL_FOURTEENTH || !RELEASE_ACTIVITIES.contains(&recorded)
+        {
+            return Move::default();
+        }
+        let head = release_head(release, recorded);
+        let known = self.state.head(self.repository, &head);
+        // A release can be published again, so only a webhook that a poll anticipated is a duplicate.
+        let was_polled = || {
+            let project = self.state.repository(self.repository).map(|it| it.definition.project.id);
+            project.into_iter().flat_map(|it| self.state.events_of(it)).any(|(_, it)| {
+                let it = &it.definition;
+                it.cause == Cause::Poll && it.repository == self.repository && it.moved.head == head
+            })
+        };
+        match known.is_empty() || self.cause == Cause::Poll || !is_edit && was_polled() {
+            true => Move::new(&head, known, SEEN),
+            false => Move::default(),
+        }
+    }
+
+    fn merge_group(&self, event: NewEvent, payload: &Value) -> Option<News> {
+        let it = (event.activity == "checks_requested").then(|| &payload["merge_group"])?;
+        let git_ref = Some(text(it, "/head_ref")).filter(|it| is_ref(it))?.to_owned();
+        let commit = Some(text(it, "/head_sha")).filter(|it| is_commit(it))?.to_owned();
+        let head = format!("{QUEUED}{git_ref}");
+        let moved = match self.state.feature_level() >= LEVEL_FOURTEENTH {
+            true => Move::new(&head, self.state.head(self.repository, &head), &commit),
+            false => Move::default(),
+        };
+        let title = title(text(it, "/head_commit/message"));
+        Some(News::Event(Box::new(NewEvent { git_ref, commit, moved, title, ..event })))
+    }
 }
 
-fn release(event: NewEvent, payload: &Value) -> Option<News> {
-    let it = &payload["release"];
-    let git_ref = Some(format!("refs/tags/{}", text(it, "/tag_name")))
-        .filter(|name| is_ref(name) && it["draft"] == false)?;
-    Some(News::Event(Box::new(NewEvent { git_ref, title: title(text(it, "/name")), ..event })))
-}
-
-fn merge_group(event: NewEvent, payload: &Value) -> Option<News> {
-    let it = (event.activity == "checks_requested").then(|| &payload["merge_group"])?;
-    let git_ref = Some(text(it, "/head_ref")).filter(|it| is_ref(it))?.to_owned();
-    let commit = Some(text(it, "/head_sha")).filter(|it| is_commit(it))?.to_owned();
-    Some(News::Event(Box::new(NewEvent {
-        git_ref,
-        commit,
-        title: title(text(it, "/head_commit/message")),
-        ..event
-    })))
+/// The name of the head that records that the farm has seen an activity of a release.
+pub(super) fn release_head(release: &Value, activity: &str) -> String {
+    format!("release/{}/{activity}", release["id"].as_u64().unwrap_or_default())
 }
 
 /// Whether an open pull request has got another base, in GitHub's words or in Gitea's.
@@ -322,7 +363,7 @@ pub(super) fn title(text: &str) -> String {
 }
 
 /// GitHub has seconds in some places, and RFC 3339 in others.
-fn time_ms(value: &Value) -> Option<u64> {
+pub(super) fn time_ms(value: &Value) -> Option<u64> {
     let parsed =
         || chrono::DateTime::parse_from_rfc3339(value.as_str()?).ok()?.timestamp().try_into().ok();
     value.as_u64().or_else(parsed).map(|seconds: u64| seconds.saturating_mul(1_000))

@@ -1,40 +1,53 @@
-//! What hooks did not tell: no forge repeats one that failed.
+//! Finds the events that no webhook reported. Forges do not repeat a failed delivery.
+//!
+//! A poll compares the forge's refs and open pull requests with the stored heads. Merge queue
+//! entries are branches, so finding them takes no extra request. See `releases` for releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{Cause, Move, NewEvent, Proposal, State};
+use steading_core::{Cause, LEVEL_FOURTEENTH, Move, NewEvent, Proposal, State};
+use steading_model::Forge;
 use steading_model::limits::HEADS_PER_PROPOSAL_MAX;
 
 use super::forge::Found;
-use super::import::BASE;
-use super::payload::{News, Of, head_of, new_event, text};
+use super::payload::{News, Of, QUEUED, head_of, is_commit, is_ref, new_event, text, time_ms};
 use super::{Events, Link};
 
-/// How long a hook may be under way, which says more than a poll can.
+/// How long a poll waits for a webhook that may be in flight, because a webhook has more details.
 const HOOK_MAX: Duration = Duration::from_secs(10);
-
-/// Of more new tags at once none starts anything, as on GitHub.
-const TAGS_AT_ONCE_MAX: usize = 3;
 
 /// How forges spell a commit that is none.
 pub(super) const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
 
 impl Events {
-    /// Makes events of the heads that are elsewhere. The first poll of a repository only notes them.
+    /// Creates events for all changes since the last poll. The first poll of a repository only
+    /// records the heads.
     pub(super) async fn poll(&self, name: &str) -> anyhow::Result<()> {
         let link = self.link(name)?;
         let seen = self.look(&link, None).await?;
         if !seen.is_empty() {
-            tokio::time::sleep(HOOK_MAX.min(Duration::from_millis(link.row.poll_ms / 2))).await;
+            wait_for_hooks(&link).await;
             self.look(&link, Some(seen)).await?;
+        }
+        self.poll_releases(&link).await
+    }
+
+    /// Stores changes to heads without creating events. Skips moves that name no head.
+    pub(super) async fn note(&self, name: &str, moves: &[Move]) -> anyhow::Result<()> {
+        let moves = Vec::from_iter(moves.iter().filter(|it| !it.head.is_empty()).cloned());
+        for moves in moves.chunks(HEADS_PER_PROPOSAL_MAX) {
+            let (repository, moves) = (name.to_owned(), moves.to_vec());
+            self.replica.propose(Proposal::NoteHeads { repository, moves, is_all: false }).await?;
         }
         Ok(())
     }
 
-    /// Where hooks come it only answers the heads that are elsewhere, unless they were `seen` to be so a while ago.
+    /// Compares the heads once. For a repository with a webhook, the first call only returns the
+    /// changed heads. The second call gets them as `seen`, and creates events for the heads that no
+    /// webhook has reported in the meantime.
     async fn look(&self, link: &Link, seen: Option<Vec<String>>) -> anyhow::Result<Vec<String>> {
         let name = link.name.as_str();
         // Before the forge is asked: what a hook tells meanwhile is newer.
@@ -43,41 +56,56 @@ impl Events {
         let found = self.find(link, Duration::ZERO).await?;
         let mut heads = link.api.refs(&found).await?;
         let (pulls, are_all) = link.api.pulls(&found).await?;
-        let pulls = pulls.into_iter().filter(|it| head_of(it).is_some());
+        let has_base = |it: &Value| is_ref(&format!("refs/heads/{}", text(it, "/base/ref")));
+        let pulls = pulls.into_iter().filter(|it| head_of(it).is_some() && has_base(it));
         let pulls =
             pulls.filter_map(|it| Some((format!("refs/pull/{}/head", it["number"].as_u64()?), it)));
         let pulls: BTreeMap<String, Value> = pulls.collect();
+        if link.api.forge == Forge::GitHub && state.feature_level() >= LEVEL_FOURTEENTH {
+            let queued = heads.iter().filter(|it| queue_entry(it.0).is_some());
+            let queued = queued.map(|(head, commit)| (format!("{QUEUED}{head}"), commit.clone()));
+            heads.extend(Vec::from_iter(queued));
+        }
         heads.extend(
             pulls.iter().map(|(head, it)| (head.clone(), text(it, "/head/sha").to_owned())),
         );
 
         let moved = |head: &str, after: &str| {
             let before = state.head(name, head);
-            (before != after).then(|| Move {
-                head: head.to_owned(),
-                before: before.to_owned(),
-                after: after.to_owned(),
-            })
+            let base = pulls.get(head).map_or("", |it| text(it, "/base/ref"));
+            (before != after)
+                .then(|| Move { base: base.to_owned(), ..Move::new(head, before, after) })
         };
-        let gone = state.heads(name).filter(|(head, _)| {
-            !heads.contains_key(*head) && (are_all || !head.starts_with("refs/pull/"))
-        });
+        let is_listed = |head: &str| match head.strip_prefix("refs/") {
+            Some(rest) => are_all || !rest.starts_with("pull/"),
+            None => head.starts_with(QUEUED),
+        };
+        let gone = state.heads(name).filter(|it| is_listed(it.0) && !heads.contains_key(it.0));
         let mut silent: Vec<Move> = gone.filter_map(|(head, _)| moved(head, "")).collect();
         let mut news: Vec<Move> =
             heads.iter().filter_map(|(head, commit)| moved(head, commit)).collect();
-        news.extend(self.retargeted(link, &state, &pulls).await?);
-        let is_tag = |it: &Move| it.head.starts_with("refs/tags/");
-        let is_due =
-            |it: &Move| seen.as_ref().is_none_or(|seen| seen.binary_search(&it.head).is_ok());
-        let too_many = news.iter().filter(|it| is_tag(it) && is_due(it)).count() > TAGS_AT_ONCE_MAX;
-        silent.extend(news.extract_if(.., |it| !is_known || too_many && is_tag(it)));
+        for (head, pull) in &pulls {
+            let (commit, base) = (text(pull, "/head/sha"), text(pull, "/base/ref"));
+            if state.head(name, head) != commit || state.base_of(name, head) == base {
+                continue;
+            }
+            let moved = Move { base: base.to_owned(), ..Move::new(head, commit, commit) };
+            if self.is_retargeted(link, &state, head, pull).await? {
+                news.push(moved);
+            } else if state.feature_level() >= LEVEL_FOURTEENTH {
+                silent.push(moved);
+            }
+        }
+        if !is_known {
+            silent.append(&mut news);
+        }
         if seen.is_none() && has_other_default(&state, link, &found) {
             self.read_default_branch(link, &found, (Cause::Poll, String::new())).await?;
         }
         drop(state);
 
         match &seen {
-            Some(_) => news.retain(is_due),
+            Some(seen) => news.retain(|it| seen.binary_search(&it.head).is_ok()),
             None if is_known && link.row.hooked => {
                 return Ok(BTreeSet::from_iter(news.into_iter().chain(silent).map(|it| it.head))
                     .into_iter()
@@ -85,49 +113,45 @@ impl Events {
             }
             None => (),
         }
-        let note = |moves: &[Move], is_all| {
-            self.replica.propose(Proposal::NoteHeads {
-                repository: name.to_owned(),
-                moves: moves.to_vec(),
-                is_all,
-            })
-        };
-        for moves in silent.chunks(HEADS_PER_PROPOSAL_MAX) {
-            note(moves, false).await?;
-        }
+        self.note(name, &silent).await?;
         if !is_known {
-            note(&[], true).await?;
+            let repository = name.to_owned();
+            let noted = Proposal::NoteHeads { repository, moves: Vec::new(), is_all: true };
+            self.replica.propose(noted).await?;
         }
-        // The default branch first: only so many can wait.
-        news.sort_by_key(|it| it.head != found.default_ref);
+        // The event queue is bounded, so the default branch goes first and tags go last. If the
+        // queue is full, the poll fails and its retry finds the remaining heads.
+        news.sort_by_key(|it| (it.head != found.default_ref, it.head.starts_with("refs/tags/")));
         for moved in news {
             self.tell_of(link, &found, &moved, pulls.get(&moved.head)).await?;
         }
         Ok(Vec::new())
     }
 
-    /// The pull requests whose commit was last heard of with another base. These heads stay where they are.
-    async fn retargeted(
+    /// Whether a pull request's base has changed while its commit stayed the same.
+    ///
+    /// A head from before level 14 has no base, so the pull request's last event supplies it. If
+    /// that event's payload is gone too, any later update to the pull request counts as a change.
+    async fn is_retargeted(
         &self,
         link: &Link,
         state: &State,
-        pulls: &BTreeMap<String, Value>,
-    ) -> anyhow::Result<Vec<Move>> {
-        let (project, mut moves) = (link.row.project.id, Vec::new());
-        for (head, pull) in pulls {
-            let commit = text(pull, "/head/sha");
-            let last = state.events_of(project).map(|it| it.1).rfind(|it| {
-                it.definition.repository == link.name && pull["number"] == it.definition.pull
-            });
-            if let Some(last) = last.filter(|_| state.head(&link.name, head) == commit)
-                && let Ok(payload) = self.payload_of(project, last).await?
-                && text(&payload, BASE) != text(pull, "/base/ref")
-            {
-                let [before, after] = [commit; 2].map(str::to_owned);
-                moves.push(Move { head: head.clone(), before, after });
-            }
+        head: &str,
+        pull: &Value,
+    ) -> anyhow::Result<bool> {
+        let (project, base) = (link.row.project.id, text(pull, "/base/ref"));
+        let known = state.base_of(&link.name, head);
+        if !known.is_empty() {
+            return Ok(known != base);
         }
-        Ok(moves)
+        let last = state.events_of(project).map(|it| it.1).rfind(|it| {
+            it.definition.repository == link.name && pull["number"] == it.definition.pull
+        });
+        let Some(last) = last else { return Ok(false) };
+        Ok(match self.base_of(project, last).await? {
+            Some(known) => known != base,
+            None => time_ms(&pull["updated_at"]).is_none_or(|ms| ms > last.at.as_ms()),
+        })
     }
 
     /// Has its workflows listed, and runs none.
@@ -143,7 +167,7 @@ impl Events {
         self.add(link, look, &json!({}), None).await.map(drop)
     }
 
-    /// As its hook would have, as far as that is known.
+    /// Creates the event for a changed head, with as much of the webhook's payload as is known.
     async fn tell_of(
         &self,
         link: &Link,
@@ -151,12 +175,11 @@ impl Events {
         moved: &Move,
         pull: Option<&Value>,
     ) -> anyhow::Result<()> {
-        let state = self.replica.view();
-        if state.head(&link.name, &moved.head) != moved.before {
+        if self.replica.view().head(&link.name, &moved.head) != moved.before {
             return Ok(());
         }
         let is_new = moved.before.is_empty();
-        let (kind, mut payload) = match pull {
+        let (kind, payload) = match pull {
             Some(pull) if moved.before == moved.after => (
                 "pull_request",
                 json!({"action": "edited", "changes": {"base": {}}, "number": pull["number"], "pull_request": pull, "sender": pull["user"]}),
@@ -168,6 +191,15 @@ impl Events {
                     json!({"action": action, "number": pull["number"], "pull_request": pull, "sender": pull["user"]}),
                 )
             }
+            None if let Some(branch) = moved.head.strip_prefix(QUEUED)
+                && let Some((base, base_sha)) = queue_entry(branch) =>
+            {
+                let group = json!({
+                    "head_ref": branch, "head_sha": moved.after, "head_commit": {"id": moved.after},
+                    "base_ref": format!("refs/heads/{base}"), "base_sha": base_sha,
+                });
+                ("merge_group", json!({"action": "checks_requested", "merge_group": group}))
+            }
             None => {
                 let before = if is_new { NO_COMMIT } else { &moved.before };
                 (
@@ -176,7 +208,19 @@ impl Events {
                 )
             }
         };
+        self.add_polled(link, found, kind, payload).await
+    }
+
+    /// Handles a payload that a poll has built as if a webhook had delivered it.
+    pub(super) async fn add_polled(
+        &self,
+        link: &Link,
+        found: &Found,
+        kind: &str,
+        mut payload: Value,
+    ) -> anyhow::Result<()> {
         payload["repository"] = found.shown.clone();
+        let state = self.replica.view();
         let of = Of {
             state: &state,
             repository: &link.name,
@@ -185,11 +229,25 @@ impl Events {
             cause: Cause::Poll,
             now_ms: now_ms(),
         };
-        if let Ok(News::Event(event)) = of.read(kind, &mut payload) {
-            self.add(link, *event, &payload, None).await?;
+        match of.read(kind, &mut payload) {
+            Ok(News::Event(event)) => self.add(link, *event, &payload, None).await.map(drop),
+            Ok(News::Unwanted { moved, .. }) => self.note(&link.name, &[moved]).await,
+            Ok(News::Gone(_)) | Err(_) => Ok(()),
         }
-        Ok(())
     }
+}
+
+/// Gives webhooks that are in flight the time to arrive.
+pub(super) async fn wait_for_hooks(link: &Link) {
+    tokio::time::sleep(HOOK_MAX.min(Duration::from_millis(link.row.poll_ms / 2))).await;
+}
+
+/// The base branch and base commit of a GitHub merge queue entry, whose branch is named
+/// `gh-readonly-queue/BASE/pr-NUMBER-COMMIT`.
+fn queue_entry(git_ref: &str) -> Option<(&str, &str)> {
+    let (base, entry) =
+        git_ref.strip_prefix("refs/heads/gh-readonly-queue/")?.rsplit_once("/pr-")?;
+    Some((base, entry.split_once('-')?.1)).filter(|it| is_commit(it.1))
 }
 
 /// Whether the workflows that are listed may be of a branch that is no longer the default, and nothing has been done about it.

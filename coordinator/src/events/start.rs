@@ -292,7 +292,8 @@ impl Start<'_> {
                 "the commit has no workflow files, for example in .github/workflows".to_owned()
             }
             _ if kind.is_empty() => format!("workflows found: {}", files.len()),
-            _ if *cause == Cause::Hook
+            // A poll knows the author of a release, but not who pushed.
+            _ if (*cause == Cause::Hook || kind == "release")
                 && !actor.is_empty()
                 && !self.is_moved
                 && actor.eq_ignore_ascii_case(&self.link.bot) =>

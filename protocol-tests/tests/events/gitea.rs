@@ -170,6 +170,25 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
 }
 
 #[test]
+fn a_checkout_of_the_runs_branch_gets_the_commit_and_tag_that_an_earlier_job_pushed() {
+    let Some((site, gitea)) = start() else { return };
+    connect(&site, &gitea);
+    site.say("secret set GITHUB_TOKEN --project web --from-file token");
+    let bump = "git -c user.name=a -c user.email=a@b commit --allow-empty -m 'Bump [skip ci]' \
+        && git tag v2 && git push origin main v2";
+    let release = workflow("{push: {branches: [main]}}", bump)
+        + "  build:
+    needs: it
+    runs-on: ubuntu-latest
+    steps:
+      - {uses: actions/checkout@v6, with: {ref: main, fetch-tags: true}}
+      - run: echo built $(git describe --tags --exact-match)";
+    let commit = put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/a.yml", &release));
+    let log = site.log_of(&site.event_of(&commit, "done"));
+    assert!(log.contains("built v2"), "{log}");
+}
+
+#[test]
 fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_github() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
@@ -270,6 +289,44 @@ fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all
     let run = site.event(|it| it["kind"] == "workflow_dispatch" && it["state"] == "done");
     site.log_of(&run);
     site.say(&format!("retry {}", run["runs"][0].as_str().unwrap()));
+}
+
+#[test]
+fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
+    let Some((site, gitea)) = start() else { return };
+    let ask = |method, path: &str, body| {
+        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
+    };
+    let ci = workflow("{release: {types: [published]}}", ":");
+    let commit = put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/ci.yml", &ci));
+    // Release times have a resolution of one second.
+    let next_second = || {
+        let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let began = second();
+        site.until("the next second", || second() > began);
+    };
+    ask(Method::POST, "/releases", json!({"tag_name": "oldest"}));
+    next_second();
+    ask(Method::POST, "/releases", json!({"tag_name": "old"}));
+    ask(Method::POST, "/tags", json!({"tag_name": "existing"}));
+    ask(Method::POST, "/tags", json!({"tag_name": "draft"}));
+    let draft = ask(Method::POST, "/releases", json!({"tag_name": "draft", "draft": true}));
+    let draft: Value = serde_json::from_str(&draft).unwrap();
+    next_second();
+    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+
+    let found = |tag: &str| {
+        site.event(|it| it["kind"] == "release" && it["ref"] == format!("refs/tags/{tag}"));
+    };
+    ask(Method::POST, "/releases", json!({"tag_name": "new"}));
+    found("new");
+    ask(Method::PATCH, &format!("/releases/{}", draft["id"]), json!({"draft": false}));
+    ask(Method::POST, "/releases", json!({"tag_name": "existing"}));
+    found("existing");
+    found("draft");
+    status(&site, &gitea, &commit, "ci.yml (release)", "success");
+    assert_eq!(site.events().iter().filter(|it| it["kind"] == "release").count(), 3);
 }
 
 fn start() -> Option<(Site, Gitea)> {

@@ -35,6 +35,9 @@ pub(super) struct State {
     pub(super) name: String,
     pub(super) hook: Value,
     pub(super) pulls: Vec<Value>,
+    pub(super) releases: Vec<Value>,
+    /// The number of requests for the list of releases.
+    pub(super) release_requests: u32,
     /// In the order in which they came, each with its `sha`.
     pub(super) statuses: Vec<Value>,
     /// The next call that has this in its method, path or body is held: before it is done, or after.
@@ -209,6 +212,10 @@ impl Hub {
                 json!(Vec::from_iter(Some(&state.hook).filter(|it| it.is_object() && is_first)))
             }
             ("GET", ["pulls"]) => json!(if is_first { &state.pulls[..] } else { &[] }),
+            ("GET", ["releases"]) => {
+                state.release_requests += 1;
+                json!(state.releases)
+            }
             ("GET", ["pulls", number]) => {
                 let open =
                     state.pulls.iter().find(|it| it["number"].as_u64() == number.parse().ok());

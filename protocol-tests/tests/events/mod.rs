@@ -15,6 +15,7 @@ mod notify;
 mod page;
 mod paths;
 mod payloads;
+mod polls;
 mod strangers;
 mod suites;
 

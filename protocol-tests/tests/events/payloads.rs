@@ -132,6 +132,9 @@ fn as_ours(example: &Value, number: u64, is_new: bool) -> Value {
     if let Some(git_ref) = it["ref"].as_str().filter(|it| it.starts_with("refs/")) {
         it["ref"] = format!("{git_ref}-{number}").into();
     }
+    if let Some(git_ref) = it.pointer_mut("/merge_group/head_ref") {
+        *git_ref = format!("{}-{number}", git_ref.as_str().unwrap()).into();
+    }
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let dates = [
         "/repository/pushed_at",

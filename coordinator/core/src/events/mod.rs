@@ -12,7 +12,7 @@ use steading_model::{ProjectId, Role, SpiffeId};
 
 use crate::effect::Rejection;
 use crate::forges::{Account, Head, Move, NewRepository, Repository, Workflow};
-use crate::level::LEVEL_FIFTH;
+use crate::level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
 use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 use crate::table::{Row, Table};
@@ -58,6 +58,11 @@ impl State {
     /// The commit of a head; empty where none is known.
     pub fn head(&self, repository: &str, head: &str) -> &str {
         self.heads.get(&(repository.to_owned(), head.to_owned())).map_or("", |row| &row.commit)
+    }
+
+    /// The last known base branch of an open pull request, or an empty string.
+    pub fn base_of(&self, repository: &str, head: &str) -> &str {
+        self.heads.get(&(repository.to_owned(), head.to_owned())).map_or("", |row| &row.base)
     }
 
     /// Those of the default branch, by path.
@@ -173,14 +178,16 @@ impl State {
     fn move_head(
         &mut self,
         repository: &str,
-        Move { head, after, .. }: &Move,
+        Move { head, after, base, .. }: &Move,
     ) -> Result<(), Rejection> {
         at_most(
             "size in bytes of the ref and its commit",
             head.len() + after.len(),
             2 * REF_BYTES_MAX,
         )?;
-        let row = (!after.is_empty()).then(|| Arc::new(Head { commit: after.clone() }));
+        let base = if self.is_at(LEVEL_FOURTEENTH) { base.clone() } else { String::new() };
+        at_most("size in bytes of the base branch", base.len(), REF_BYTES_MAX)?;
+        let row = (!after.is_empty()).then(|| Arc::new(Head { commit: after.clone(), base }));
         self.heads.set(&(repository.to_owned(), head.clone()), row);
         at_most(
             "number of branches, tags and pull requests in the farm",

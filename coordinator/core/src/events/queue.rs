@@ -18,7 +18,7 @@ use crate::effect::{Effect, Rejection};
 use crate::forges::{
     About, Cause, CheckKey, Event, EventEnd, EventKey, Move, NewEvent, Progress, Workflow,
 };
-use crate::level::LEVEL_FIFTH;
+use crate::level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
 use crate::limits::{at_most, one_more};
 use crate::proposal::{NewJob, NewRun, Request};
 use crate::state::{State, Turn};
@@ -55,13 +55,16 @@ impl State {
         !moved.head.is_empty() && self.head(repository, &moved.head) != moved.after
     }
 
-    /// `request`: makes a repetition known.
+    /// Records an event. `request` identifies a repeated delivery.
     pub(crate) fn add_event(
         &mut self,
         turn: &mut Turn,
-        new: Arc<NewEvent>,
+        mut new: Arc<NewEvent>,
         request: Option<&Request>,
     ) -> Result<(), Rejection> {
+        if !self.is_at(LEVEL_FOURTEENTH) {
+            Arc::make_mut(&mut new).moved.base.clear();
+        }
         let project = self.known_repository(&new.repository)?.definition.project.clone();
         at_most("size in bytes of the event", new.to_bytes().len(), EVENT_BYTES_MAX)?;
         let key = (project.id, self.events_of(project.id).next_back().map_or(0, |it| it.0) + 1);
@@ -279,8 +282,14 @@ impl State {
         }
     }
 
-    /// The farm is restored from a backup: their runs may have deployed long since, and newer ones after them.
+    /// Stops the open events after a restore from a backup, because their runs may already have
+    /// deployed. For the same reason, polls then ignore the releases from before the restore.
     pub(crate) fn doubt_events(&mut self, turn: &Turn) {
+        if self.is_at(LEVEL_FOURTEENTH) {
+            for name in Vec::from_iter(self.repositories().map(|it| it.0.to_owned())) {
+                self.heads.set(&(name, Move::RELEASES_SINCE.to_owned()), None);
+            }
+        }
         let may_run = |it: &Event| it.progress != Progress::Asks && !it.definition.kind.is_empty();
         let open = self.open_events().filter(|(_, it)| may_run(it));
         for key in Vec::from_iter(open.map(|it| it.0)) {

@@ -316,7 +316,7 @@ fn stage() -> Stage {
 fn push(moved: &str) -> NewEvent {
     let (before, after) = moved.split_once('-').unwrap();
     let [activity, file, actor, title] = Default::default();
-    let moved = Move { head: "refs/heads/main".into(), before: before.into(), after: after.into() };
+    let moved = Move::new("refs/heads/main", before, after);
     let (repository, kind, git_ref, commit) =
         ("o/web".into(), "push".into(), moved.head.clone(), after.into());
     NewEvent {
@@ -338,11 +338,7 @@ fn push(moved: &str) -> NewEvent {
 
 /// A stranger's.
 fn pull(pull: u64, commit: &str) -> NewEvent {
-    let moved = Move {
-        head: format!("refs/pull/{pull}/head"),
-        before: String::new(),
-        after: commit.into(),
-    };
+    let moved = Move::new(&format!("refs/pull/{pull}/head"), "", commit);
     NewEvent {
         kind: "pull_request".into(),
         git_ref: moved.head.clone(),

@@ -88,7 +88,11 @@ pub(super) fn check(corpus: &mut Corpus) {
         is_known: f.flags::<2>()[1],
         listed: f.n(),
     });
-    check_row(corpus, |f| (f.text(), f.text()), |f| Head { commit: f.text() });
+    check_row(
+        corpus,
+        |f| (f.text(), f.text()),
+        |f| Head { commit: f.text(), base: f.since(21, Fill::text) },
+    );
     check_row(corpus, |f| (f.text(), f.text()), workflow);
     check_row(corpus, key, |f| Event {
         definition: event(f),
@@ -151,7 +155,7 @@ fn repository(f: &mut Fill) -> NewRepository {
 }
 
 fn moved(f: &mut Fill) -> Move {
-    Move { head: f.text(), before: f.text(), after: f.text() }
+    Move { head: f.text(), before: f.text(), after: f.text(), base: f.since(21, Fill::text) }
 }
 
 fn event(f: &mut Fill) -> Arc<NewEvent> {
