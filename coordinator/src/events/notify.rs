@@ -16,12 +16,13 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
-use steading_core::{Delivery, Fate, Project, Proposal, Record, State, Webhook};
+use steading_core::{Delivery, Fate, Project, Proposal, Record, Run, State, Webhook};
 use steading_model::{Conclusion, FailureClass, Principal, ProjectId};
 use steading_proto::forge::{Method, Url, request, send};
 use steading_proto::v1;
 use tokio::time::Instant;
 
+use super::template::filled;
 use super::{Events, event_of, speaks_for_its_ref};
 use crate::intake::documents::{Facts, ProjectDocuments, unless_gone};
 use crate::lines::first_failed;
@@ -36,10 +37,9 @@ const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// After so long a delivery is given up, milliseconds.
 const OWED_MS_MAX: u64 = 86_400_000;
-/// Webhooks that are served at once, deliveries of one round, and runs that are looked at for the one before.
+/// The number of webhooks that are served at once, and of deliveries in one round.
 const AT_ONCE_MAX: usize = 64;
 const ROUND_MAX: usize = 100;
-const BEFORE_MAX: usize = 200;
 
 type Key = (ProjectId, String);
 
@@ -272,7 +272,8 @@ impl Events {
     }
 }
 
-/// The usual body; none where the webhook does not want to hear of this, or the run is gone. Blocks.
+/// The default request body, or `None` if the webhook filters this delivery out or the run is gone.
+/// Blocks.
 fn message(
     state: &State,
     documents: &ProjectDocuments,
@@ -287,57 +288,26 @@ fn message(
     }) else {
         return Ok(None);
     };
-    let facts = |run: &steading_core::Run| {
-        unless_gone(documents.facts(&run.definition.submission)).map(Option::unwrap_or_default)
-    };
-    let (own, Facts { git_ref, sha, title, actor, schedule, part, .. }) =
-        (&run.definition, &*facts(run)?);
-    // What fails may be what it has left out.
-    if !part.is_empty() {
+    let facts = facts_of(documents, run)?;
+    let (own, Facts { git_ref, sha, title, actor, part, .. }) = (&run.definition, &*facts);
+    let is_wanted_ref = webhook.refs.is_empty()
+        || webhook.refs.iter().any(|it| steading_core::matches(it, git_ref));
+    // A partial run may have left out the job that fails.
+    if !part.is_empty() || !is_wanted_ref {
         return Ok(None);
     }
-    let is_idle = |run: &steading_core::Run| run.counts.skipped == run.counts.total;
-    let alike = state.runs_newest_first().filter(|other| {
-        (&other.definition.request.project, &other.definition.file)
-            == (&own.request.project, &own.file)
-            && matches!(other.conclusion, Some(Conclusion::Success | Conclusion::Failure))
-            && !is_idle(other)
-            && other.id != run.id
-            && other.finished <= it.at
-    });
-    let mut before = Vec::new();
-    for other in alike.take(BEFORE_MAX).filter(|it| speaks_for_its_ref(state, it)) {
-        let its = facts(other)?;
-        // Of a workflow with several schedules each has its own jobs, as a rule.
-        let is_alike =
-            [schedule.as_str(), ""].contains(&its.schedule.as_str()) || schedule.is_empty();
-        before
-            .extend((its.git_ref == *git_ref && its.part.is_empty() && is_alike).then_some(other));
-    }
-    // Something had failed, as the last that was told or this run before its retry; and nothing newer fails still.
-    let has_failed = |it: &&steading_core::Run| it.conclusion == Some(Conclusion::Failure);
-    let mut earlier = state.jobs_of(run.id).flat_map(|job| state.earlier_attempts(job.id));
-    let was_retried = it.retries > 0
-        && earlier.any(|(_, it)| it.class.is_some_and(|class| class != FailureClass::Cancelled));
-    let was_failing = (was_retried
-        || before.first().is_some_and(has_failed)
-        || before.iter().max_by_key(|it| it.finished).is_some_and(has_failed))
-        && !before.first().is_some_and(|newest| newest.id > run.id && has_failed(newest));
     let wants = |end: &str| webhook.on.iter().any(|it| it == end);
     let (end, words) = match it.conclusion {
         Conclusion::Failure => ("failure", "failed"),
         Conclusion::Cancelled => ("cancelled", "was cancelled"),
         Conclusion::Success | Conclusion::Skipped
-            if was_failing && !is_idle(run) && wants("recovery") =>
+            if wants("recovery") && is_recovery(state, documents, run, it)? =>
         {
             ("recovery", "is passing again")
         }
         Conclusion::Success | Conclusion::Skipped => ("success", "passed"),
     };
-    if !wants(end)
-        || !webhook.refs.is_empty()
-            && !webhook.refs.iter().any(|it| steading_core::matches(it, git_ref))
-    {
+    if !wants(end) {
         return Ok(None);
     }
     let job = first_failed(state, run.id)
@@ -364,6 +334,61 @@ fn message(
         "end": end, "project": project, "run": run.id.to_string(), "workflow": own.name, "file": own.file, "ref": git_ref, "commit": sha,
         "title": title, "actor": actor, "job": job, "url": url, "text": text.trim_end(),
     }})))
+}
+
+/// Whether a successful run ends a failure of its workflow and ref. Blocks.
+///
+/// Only a run's submission has its ref. Each search therefore stops at its first match, and is
+/// otherwise bounded by the project's retained runs.
+fn is_recovery(
+    state: &State,
+    documents: &ProjectDocuments,
+    run: &Run,
+    delivery: &Delivery,
+) -> anyhow::Result<bool> {
+    let is_idle = |run: &Run| run.counts.skipped == run.counts.total;
+    if is_idle(run) {
+        return Ok(false);
+    }
+    let (own, facts) = (&run.definition, facts_of(documents, run)?);
+    let mut others = Vec::from_iter(state.runs_newest_first().filter(|other| {
+        (&other.definition.request.project, &other.definition.file)
+            == (&own.request.project, &own.file)
+            && matches!(other.conclusion, Some(Conclusion::Success | Conclusion::Failure))
+            && !is_idle(other)
+            && other.id != run.id
+            && other.finished <= delivery.at
+    }));
+    let first_of_ref = |runs: &[&Run]| {
+        for other in runs.iter().filter(|it| speaks_for_its_ref(state, it)) {
+            let its = facts_of(documents, other)?;
+            // Each of a workflow's schedules usually runs different jobs.
+            let is_same_schedule = its.schedule == facts.schedule
+                || its.schedule.is_empty()
+                || facts.schedule.is_empty();
+            if its.git_ref == facts.git_ref && its.part.is_empty() && is_same_schedule {
+                return Ok(Some((other.id, other.conclusion == Some(Conclusion::Failure))));
+            }
+        }
+        anyhow::Ok(None)
+    };
+    let mut attempts = state.jobs_of(run.id).flat_map(|job| state.earlier_attempts(job.id));
+    let failed_before_retry = delivery.retries > 0
+        && attempts.any(|(_, it)| it.class.is_some_and(|class| class != FailureClass::Cancelled));
+    match first_of_ref(&others)? {
+        // The failure of a newer run still stands.
+        Some((newest, true)) => Ok(newest < run.id),
+        Some(_) if !failed_before_retry => {
+            others.sort_by_key(|it| std::cmp::Reverse(it.finished));
+            Ok(first_of_ref(&others)?.is_some_and(|(_, has_failed)| has_failed))
+        }
+        _ => Ok(failed_before_retry),
+    }
+}
+
+/// Returns empty facts if the run's submission is gone. Blocks.
+fn facts_of(documents: &ProjectDocuments, run: &Run) -> anyhow::Result<std::sync::Arc<Facts>> {
+    Ok(unless_gone(documents.facts(&run.definition.submission))?.unwrap_or_default())
 }
 
 /// The link opens the page, and approves nothing.
@@ -410,27 +435,4 @@ fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
     (data["end"], data["text"], data["url"]) =
         (steading_core::topic_of(&record.what).into(), text.trim_end().into(), url.into());
     json!({"type": record.what, "timestamp": data["at"], "data": data})
-}
-
-/// What is put in is not looked at again.
-fn filled(body: &Value, data: &Value) -> Value {
-    match body {
-        Value::Array(items) => items.iter().map(|it| filled(it, data)).collect(),
-        Value::Object(members) => {
-            members.iter().map(|(name, it)| (name.clone(), filled(it, data))).collect()
-        }
-        Value::String(text) => {
-            let mut parts = text.split("{{");
-            let first = parts.next().unwrap_or_default().to_owned();
-            let fill = |part: &str| match part
-                .split_once("}}")
-                .and_then(|(name, rest)| Some((data[name.trim()].as_str()?, rest)))
-            {
-                Some((value, rest)) => format!("{value}{rest}"),
-                None => format!("{{{{{part}"),
-            };
-            parts.fold(first, |all, part| all + &fill(part)).into()
-        }
-        other => other.clone(),
-    }
 }

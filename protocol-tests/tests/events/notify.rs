@@ -176,3 +176,38 @@ fn one_schedule_does_not_put_right_what_another_of_its_workflow_broke() {
     let last: Value = serde_json::from_slice(it.got.lock()[1].0.body()).unwrap();
     assert_eq!(last["data"]["url"], format!("{}/runs/{}", site.front.url, runs[2]), "{last}");
 }
+
+#[test]
+fn chat_markup_in_a_branch_name_stays_text() {
+    let site = Site::start(1);
+    let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
+    site.say("project add web");
+    let body = r#"{"text":"{{text}}","ref":"{{ref|raw}}"}"#;
+    site.say(&format!("notify add chat {} --project web --body {body}", it.url));
+    let source = site.farm.farm().project("source", &workflow("push", "false"), &[]);
+    site.say(&format!("submit --project web --ref fix<!channel>@everyone {}", source.display()));
+    site.until("the notification", || !it.got.lock().is_empty());
+    let body: Value = serde_json::from_slice(it.got.lock()[0].0.body()).unwrap();
+    assert!(body["text"].as_str().unwrap().contains(" on fix＜!channel＞＠everyone ("), "{body}");
+    assert_eq!(body["ref"], "refs/heads/fix<!channel>@everyone");
+}
+
+#[test]
+fn a_recovery_is_sent_however_many_runs_of_other_branches_came_between() {
+    let site = Site::start(1);
+    let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
+    site.say("project add web");
+    site.say(&format!("notify add chat {} --project web --ref main --on recovery,success", it.url));
+    // Planning this job fails, so its run ends at admission.
+    let failing = workflow("push", ":") + "    if: fromJSON(github.ref)\n";
+    site.run(&failing, &[], "");
+    let source = site.farm.farm().project("source", &failing, &[]);
+    for _ in 0..200 {
+        site.attempt(&format!("submit --project web --ref topic {}", source.display()));
+    }
+    site.run(&workflow("push", ":"), &[], "");
+    site.until("the notification", || !it.got.lock().is_empty());
+    let body: Value = serde_json::from_slice(it.got.lock()[0].0.body()).unwrap();
+    assert_eq!(body["type"], "run.recovery", "{body}");
+    assert_eq!(body["data"]["run"], "run-202");
+}
