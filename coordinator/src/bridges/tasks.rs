@@ -268,7 +268,8 @@ fn take_tokens(task: &mut Task) -> String {
     runtime_token
 }
 
-/// The task's submission and its one job, their documents durable, and what the forge calls that. Blocks.
+/// Plans and stores a task. Returns its submission, its only job and the forge's name for the job.
+/// Blocks.
 fn plan(
     documents: &ProjectDocuments,
     task: &Task,
@@ -319,6 +320,16 @@ fn plan(
         Err(error) if !error.is_transient() => return Err(Unfit(error.to_string()).into()),
         job => job?,
     };
+    // Gitea 1.25.5 drops a matrix that an expression computes, and sends one job without a matrix.
+    // The only trace is that the job reads the `matrix` context.
+    let is_skipped = !made.condition_reads_matrix
+        && job.decided.as_ref().is_some_and(|it| it.conclusion == Conclusion::Skipped);
+    if made.lacks_matrix && !is_skipped && spec.forge == Forge::Gitea.as_str() {
+        let why = "the job uses the `matrix` context, but Gitea sent no matrix values. Gitea \
+             ignores a matrix that is computed with an expression such as `fromJSON`: list the \
+             values in the workflow, or connect the repository with `stead project add`";
+        return Err(Unfit(why.to_owned()).into());
+    }
     let stored = documents.put_many([&sealed[..], &parsed.submission.to_bytes()])?;
     Ok((*stored.last().context("the store returned no digest")?, job, made.job))
 }

@@ -117,6 +117,39 @@ jobs:
     steps: [run: 'false']
 ";
 
+const COMPUTED_MATRICES: &str = "
+on: push
+jobs:
+  whole:
+    runs-on: web
+    strategy: {matrix: '${{ fromJSON(vars.MATRIX) }}'}
+    steps: [run: 'echo ${{ matrix.leg }}']
+  filtered:
+    runs-on: web
+    strategy: {matrix: {os: [a, b], leg: '${{ fromJSON(vars.LEGS) }}'}}
+    steps: [{if: matrix.leg == 1, run: 'false'}]
+  unwanted:
+    if: github.ref == 'other'
+    runs-on: web
+    strategy: {matrix: '${{ fromJSON(vars.MATRIX) }}'}
+    steps: [run: 'echo ${{ matrix.leg }}']
+";
+
+#[test]
+fn a_job_whose_computed_matrix_gitea_dropped_fails_unless_it_is_skipped() {
+    let Some(program) = tool("STEADING_GITEA", "gitea") else { return };
+    let farm = Cluster::start(STEAD, 1, 1, 2);
+    let gitea = Gitea::start(&program, &farm);
+    ok(&farm, &["bridge", "gitea", &format!("{}/boss/web", gitea.url), "--key", "token"]);
+    gitea.push(".gitea/workflows/ci.yml", COMPUTED_MATRICES);
+    let jobs = gitea.jobs(3, &farm);
+    let seen = jobs.iter().map(|it| (it.0.as_str(), it.1.contains("Gitea sent no matrix values")));
+    assert_eq!(
+        Vec::from_iter(seen),
+        [("whole failure", true), ("filtered failure", true), ("unwanted skipped", false)]
+    );
+}
+
 #[test]
 fn a_workflow_of_a_real_gitea_runs_with_its_source_needs_matrix_and_cache() {
     let Some(program) = tool("STEADING_GITEA", "gitea") else { return };

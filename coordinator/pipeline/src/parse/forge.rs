@@ -8,6 +8,7 @@ use steading_model::limits::head;
 
 use super::yaml::{Kind, Node};
 use super::{decode, tree};
+use crate::expression::Members;
 use crate::expression::template::has_expression;
 use crate::uses::{ActionReference, GITHUB, NativeAction};
 
@@ -48,6 +49,10 @@ pub struct ForgePipeline {
     /// Of the workflow, if it has one, and of its job, with the values of its matrix.
     pub name: Option<String>,
     pub job: String,
+    /// The job reads the `matrix` context, but the forge sent no matrix.
+    pub lacks_matrix: bool,
+    /// The job's own `if` reads the `matrix` context.
+    pub condition_reads_matrix: bool,
 }
 
 /// `needs`: keys of the jobs that it needs; `labels`: of the agents that may run it; `github`: its
@@ -84,6 +89,8 @@ pub fn of_forge(
     let defaults =
         [&root, job].map(|it| kept(&it["defaults"]["run"], &["shell", "working-directory"]));
     let defaults = Map::from_iter(defaults.into_iter().flatten());
+    let lacks_matrix = matrix.is_none() && reads_matrix(job, false);
+    let condition_reads_matrix = reads_matrix(&job["if"], true);
     let mut job = kept(job, &OF_JOB);
     job.extend((!defaults.is_empty()).then(|| ("defaults".to_owned(), json!({"run": defaults}))));
     job.extend(matrix.map(|_| ("strategy".to_owned(), strategy.into())));
@@ -124,7 +131,23 @@ pub fn of_forge(
         inputs: inputs(&root["on"], github),
         name: name.map(str::to_owned),
         job: job_name,
+        lacks_matrix,
+        condition_reads_matrix,
     })
+}
+
+/// Whether an expression in `value` reads the `matrix` context.
+fn reads_matrix(value: &Value, is_condition: bool) -> bool {
+    match value {
+        Value::String(text) => {
+            let mut members = Members::default();
+            members.read(text, is_condition, "matrix");
+            members != Members::default()
+        }
+        Value::Array(items) => items.iter().any(|it| reads_matrix(it, false)),
+        Value::Object(members) => members.iter().any(|(key, it)| reads_matrix(it, key == "if")),
+        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+    }
 }
 
 /// `is_text`: there the forges take a number as it is written, `3.10` or `007`.
