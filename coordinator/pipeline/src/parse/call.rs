@@ -1,15 +1,17 @@
 //! A job that calls another pipeline: `uses:`, and whether the two fit together.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::allowed;
-use super::names::{did_you_mean, list};
-use super::reader::{Fields, Reader, diagnostic};
+use super::names::{Suggestions, list};
+use super::reader::{ERRORS_MAX, Fields, Reader, diagnostic};
 use super::step;
 use super::yaml::{Node, Place};
 use crate::Diagnostic;
 use crate::expression::fold_case;
 use crate::expression::template::has_expression;
 use crate::job::Text;
-use crate::pipeline::{Call, CallSecrets, Input, InputKind, Pipeline, Trigger};
+use crate::pipeline::{Call, CallSecrets, Input, InputKind, Pipeline};
 use crate::uses::{RemoteAction, is_yaml};
 
 /// Reads `uses`, and what goes along.
@@ -70,89 +72,73 @@ pub(super) fn resolve(file: &str, workflow: &str) -> Option<String> {
     }
 }
 
-/// What is wrong with how the job calls the pipeline.
+/// Checks a call against the called workflow. Returns at most [`ERRORS_MAX`] errors.
 pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnostic> {
     let name = &call.workflow.value;
-    let mut errors = Vec::new();
-    let mut tell = |at: &Text, message, hint| errors.push(told_at(file, at, message, hint));
+    let error = |message, hint: &str| told_at(file, &call.workflow, message, Some(hint.to_owned()));
     let Some(trigger) = called.on.iter().find(|trigger| trigger.event == "workflow_call") else {
         let message = format!("`{name}` is not a reusable workflow");
-        tell(
-            &call.workflow,
-            message,
-            Some("add `on: workflow_call` to the called workflow".to_owned()),
-        );
-        return errors;
+        return vec![error(message, "add `on: workflow_call` to the called workflow")];
     };
-    for (given, text) in &call.with {
-        match trigger.inputs.iter().find(|input| fold_case(&input.name) == fold_case(given)) {
-            Some(input) if !takes(input, &text.value) => {
-                let wanted = match input.kind {
-                    InputKind::Boolean => "`true` or `false`",
-                    _ => "a number",
-                };
-                tell(
-                    text,
-                    format!("input `{given}` must be {wanted}, found `{}`", text.value),
-                    None,
-                );
-            }
-            Some(_) => (),
-            None => {
-                let known: Vec<&str> = trigger.inputs.iter().map(|i| i.name.as_str()).collect();
-                let message = format!("input `{given}` is not defined in `{name}`");
-                tell(text, message, Some(meant(given, &known)));
-            }
-        }
-    }
-    let is_given = |wanted: &str, given: &[(String, Text)]| {
-        given.iter().any(|(name, _)| fold_case(name) == fold_case(wanted))
+    let suggestions = Suggestions::default();
+    let undefined = |what: &str, (given, text): &(String, Text), known: Vec<&str>| {
+        let hint = suggestions.did_you_mean(given, &known);
+        let hint = hint.unwrap_or_else(|| format!("defined names: {}", list(known.into_iter())));
+        told_at(file, text, format!("{what} `{given}` is not defined in `{name}`"), Some(hint))
     };
-    for input in trigger.inputs.iter().filter(|input| input.required) {
-        if !is_given(&input.name, &call.with) {
-            let message = format!("`{name}` requires input `{}`", input.name);
-            tell(&call.workflow, message, Some("pass the input in `with`".to_owned()));
-        }
-    }
-    check_secrets(call, trigger, &mut tell);
-    errors
-}
+    let folded =
+        |given: &[(String, Text)]| BTreeSet::from_iter(given.iter().map(|it| fold_case(&it.0)));
 
-fn check_secrets(
-    call: &Call,
-    trigger: &Trigger,
-    tell: &mut dyn FnMut(&Text, String, Option<String>),
-) {
-    let given = match &call.secrets {
-        CallSecrets::Inherit => return,
-        CallSecrets::None => &[][..],
-        CallSecrets::Given(given) => given,
+    let inputs = BTreeMap::from_iter(trigger.inputs.iter().map(|it| (fold_case(&it.name), it)));
+    let wrong_inputs = call.with.iter().filter_map(|entry @ (given, text)| {
+        let Some(input) = inputs.get(&fold_case(given)) else {
+            let known = trigger.inputs.iter().map(|it| it.name.as_str());
+            return Some(undefined("input", entry, known.collect()));
+        };
+        (!takes(input, &text.value)).then(|| {
+            let wanted = match input.kind {
+                InputKind::Boolean => "`true` or `false`",
+                _ => "a number",
+            };
+            let message = format!("input `{given}` must be {wanted}, found `{}`", text.value);
+            told_at(file, text, message, None)
+        })
+    });
+    let given_inputs = folded(&call.with);
+    let missing_inputs = trigger
+        .inputs
+        .iter()
+        .filter(|it| it.required && !given_inputs.contains(&fold_case(&it.name)))
+        .map(|it| {
+            error(format!("`{name}` requires input `{}`", it.name), "pass the input in `with`")
+        });
+
+    let (given, secrets) = match &call.secrets {
+        CallSecrets::Inherit => (&[][..], &[][..]),
+        CallSecrets::None => (&[][..], &trigger.secrets[..]),
+        CallSecrets::Given(given) => (&given[..], &trigger.secrets[..]),
     };
-    let name = &call.workflow.value;
-    for (secret, text) in given {
-        if !trigger.secrets.iter().any(|(known, _)| fold_case(known) == fold_case(secret)) {
-            let known: Vec<&str> = trigger.secrets.iter().map(|(name, _)| name.as_str()).collect();
-            let message = format!("secret `{secret}` is not defined in `{name}`");
-            tell(text, message, Some(meant(secret, &known)));
-        }
-    }
-    for (secret, _) in trigger.secrets.iter().filter(|(_, required)| *required) {
-        if !given.iter().any(|(known, _)| fold_case(known) == fold_case(secret)) {
-            let message = format!("`{name}` requires secret `{secret}`");
+    let defined = BTreeSet::from_iter(secrets.iter().map(|it| fold_case(&it.0)));
+    let wrong_secrets = given
+        .iter()
+        .filter(|it| !defined.contains(&fold_case(&it.0)))
+        .map(|it| undefined("secret", it, secrets.iter().map(|it| it.0.as_str()).collect()));
+    let given_secrets = folded(given);
+    let missing_secrets = secrets
+        .iter()
+        .filter(|(secret, required)| *required && !given_secrets.contains(&fold_case(secret)))
+        .map(|(secret, _)| {
             let hint = "pass the secret in `secrets`, or set `secrets: inherit`";
-            tell(&call.workflow, message, Some(hint.to_owned()));
-        }
-    }
+            error(format!("`{name}` requires secret `{secret}`"), hint)
+        });
+
+    let errors = wrong_inputs.chain(missing_inputs).chain(wrong_secrets).chain(missing_secrets);
+    errors.take(ERRORS_MAX).collect()
 }
 
 /// An error at a text of the file.
 pub(super) fn told_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
     diagnostic(file, Place { line: at.line, column: at.column }, message, hint, false)
-}
-
-fn meant(name: &str, known: &[&str]) -> String {
-    did_you_mean(name, known)
-        .unwrap_or_else(|| format!("defined names: {}", list(known.iter().copied())))
 }
 
 /// Whether an input may have this value. What is computed is looked at when it is known.

@@ -1,6 +1,6 @@
 //! `x-steading:` and the overlay file: what GitHub has no key for.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::duration_s;
 use steading_model::limits::PRIORITY_MAX;
@@ -395,8 +395,9 @@ pub(super) fn apply_overlay(
         let fields = reader.fields(section, "the overlay", &known, STEP_KEYS);
         let Some(fields) = fields else { continue };
         if let Some(node) = fields.get("jobs") {
+            let positions = jobs.iter().map(|it| fold_case(&it.job.key)).zip(0..).collect();
             for (key, section) in reader.mapping(node, "`jobs`").unwrap_or(&[]) {
-                overlay_job(reader, key, section, jobs);
+                overlay_job(reader, key, section, jobs, &positions);
             }
         }
         apply_pipeline_fields(reader, &fields, pipeline, jobs);
@@ -415,8 +416,7 @@ pub(super) fn check_sections(
     for (key, _) in sections.unwrap_or_default() {
         let Some(name) = reader.name(key, "the file name") else { continue };
         if is_yaml(&name) && !files.iter().any(|file| is_same_file(&name, file)) && !exists(&name) {
-            let known: Vec<&str> = files.iter().map(String::as_str).collect();
-            let hint = crate::did_you_mean(&name, &known).unwrap_or_else(|| SECTIONS.to_owned());
+            let hint = reader.did_you_mean(&name, files).unwrap_or_else(|| SECTIONS.to_owned());
             reader.warning(
                 key.place,
                 format!("workflow `{name}` not found, so this section is ignored"),
@@ -437,11 +437,17 @@ fn is_same_file(name: &str, file: &str) -> bool {
     file == name || file.strip_suffix(&name).is_some_and(|before| before.ends_with('/'))
 }
 
-fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [ParsedJob]) {
+fn overlay_job(
+    reader: &mut Reader<'_>,
+    key: &Node,
+    section: &Node,
+    jobs: &mut [ParsedJob],
+    positions: &BTreeMap<String, usize>,
+) {
     let Some(name) = reader.name(key, "the job id") else { return };
-    let Some(job) = jobs.iter_mut().find(|job| fold_case(&job.job.key) == fold_case(&name)) else {
+    let Some(job) = positions.get(&fold_case(&name)).and_then(|at| jobs.get_mut(*at)) else {
         let message = format!("job `{name}` not found in the workflow");
-        match reader.did_you_mean(&name, &Vec::from_iter(jobs.iter().map(|it| &it.job.key))) {
+        match reader.did_you_mean(&name, jobs.iter().map(|it| &it.job.key)) {
             Some(hint) => reader.error_with(key.place, message, hint),
             None => reader.error(key.place, message),
         }
@@ -460,7 +466,7 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
                 let message = format!("no step of job `{name}` has the id or name `{selector}`");
                 let names =
                     job.steps.iter().filter_map(|step| Some(&step.spec.name.as_ref()?.value));
-                let hint = reader.did_you_mean(&selector, &Vec::from_iter(names));
+                let hint = reader.did_you_mean(&selector, names);
                 let hint = hint.as_deref().unwrap_or("give the step an `id` or a `name`");
                 reader.error_with(key.place, message, hint);
             }

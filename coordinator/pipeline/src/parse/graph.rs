@@ -13,6 +13,7 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
     let keys: Vec<String> = jobs.iter().map(|job| job.key.clone()).collect();
     let index: BTreeMap<String, usize> =
         keys.iter().enumerate().map(|(at, key)| (fold_case(key), at)).collect();
+    let defined = format!("defined jobs: {}", list(keys.iter().map(String::as_str)));
     let mut edges: Vec<Vec<usize>> = vec![Vec::new(); jobs.len()];
     for (at, job) in jobs.iter_mut().enumerate() {
         for need in &mut job.needs {
@@ -23,9 +24,8 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
                     edges[at].push(to);
                 }
                 None => {
-                    let hint = reader.did_you_mean(&need.key, &keys).unwrap_or_else(|| {
-                        format!("defined jobs: {}", list(keys.iter().map(String::as_str)))
-                    });
+                    let hint =
+                        reader.did_you_mean(&need.key, &keys).unwrap_or_else(|| defined.clone());
                     let message = format!("job `{}` needs unknown job `{}`", job.key, need.key);
                     reader.error_with(place, message, hint);
                 }

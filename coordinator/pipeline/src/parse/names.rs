@@ -1,5 +1,6 @@
 //! Names: lists of them for messages, the one that was meant, and whether one is new.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use crate::expression::fold_case;
@@ -7,6 +8,39 @@ use crate::job::USUAL_LABELS;
 
 /// Most names that a message lists.
 const LISTED_MAX: usize = 30;
+
+/// Names with more characters are not compared, because the cost is the product of the lengths.
+const LENGTH_MAX: usize = 64;
+
+/// The work that all suggestions for one file may take, in compared pairs of characters. One
+/// suggestion among 4,000 names of 20 characters fits.
+const COMPARISONS_MAX: usize = 2_000_000;
+
+/// Suggests names within a fixed budget, so that a file with thousands of unknown names is refused
+/// as quickly as any other file. Messages beyond the budget get no suggestion.
+#[derive(Debug, Default)]
+pub(super) struct Suggestions {
+    comparisons: Cell<usize>,
+}
+
+impl Suggestions {
+    pub(super) fn did_you_mean<S: AsRef<str>>(
+        &self,
+        name: &str,
+        known: impl IntoIterator<Item = S>,
+    ) -> Option<String> {
+        let mut affordable = Vec::new();
+        for other in known {
+            let [one, two] = [name, other.as_ref()].map(|it| it.len().min(LENGTH_MAX) + 1);
+            self.comparisons.update(|it| it + one * two);
+            if self.comparisons.get() > COMPARISONS_MAX {
+                return None;
+            }
+            affordable.push(other);
+        }
+        did_you_mean(name, &affordable)
+    }
+}
 
 /// `a`, `b` and `c`.
 pub(super) fn list<'s>(names: impl Iterator<Item = &'s str>) -> String {
@@ -44,9 +78,7 @@ pub(crate) fn meant_by(label: &str) -> Option<&'static str> {
 
 /// Letters to insert, delete, replace or swap with the next to get from one to the other.
 fn distance(from: &str, to: &str) -> usize {
-    /// Longer names are not compared: the cost grows with the product.
-    const LENGTH_MAX: usize = 64;
-    let (from, to): (Vec<char>, Vec<char>) = (from.chars().collect(), to.chars().collect());
+    let [from, to] = [from, to].map(|it| Vec::from_iter(it.chars().take(LENGTH_MAX + 1)));
     if from.len() > LENGTH_MAX || to.len() > LENGTH_MAX {
         return usize::MAX;
     }
@@ -83,6 +115,14 @@ impl Names {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn suggestions_stop_when_their_budget_is_spent() {
+        let (suggestions, known) = (Suggestions::default(), ["a".repeat(60), "b".repeat(60)]);
+        let typo = "a".repeat(59);
+        let found = (0..1_000).map_while(|_| suggestions.did_you_mean(&typo, &known)).count();
+        assert_eq!(found, COMPARISONS_MAX / (2 * 60 * 61));
+    }
 
     #[test]
     fn a_slip_in_a_label_is_told_from_another_machine() {

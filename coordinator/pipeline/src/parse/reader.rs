@@ -9,7 +9,7 @@ use crate::job::Text;
 use crate::uses::Locked;
 
 use super::allowed::Allowed;
-use super::names::{did_you_mean, list};
+use super::names::{Suggestions, list};
 use super::reference::{Reference, tell_references};
 use super::yaml::{Kind, Node, Place};
 
@@ -19,13 +19,12 @@ pub(super) const ERRORS_MAX: usize = 10;
 /// Most warnings that are told.
 pub(super) const WARNINGS_MAX: usize = 100;
 
-/// Most errors that are kept to choose the first ones from; the others are counted.
-/// For no more is the name looked for that was meant, which would cost more than the
-/// file that asks for a hundred thousand of them.
+/// The most errors that are kept, of which the first in the file are shown. Further errors are only
+/// counted.
 const ERRORS_KEPT_MAX: usize = 50;
 
-/// Most expressions of a file whose place inside their text is worked out, for the
-/// same reason. The others are said to be where their text begins.
+/// The most expressions in a file that get an exact position, because finding one is slow. Further
+/// expressions get the position of their string.
 const PRECISE_PLACES_MAX: usize = 500;
 
 /// Longest message, characters. What GitHub tells.
@@ -43,6 +42,7 @@ pub(super) struct Reader<'a> {
     /// The commits of its actions, where a lock file has them.
     pub(super) locked: Option<&'a Locked>,
     precise_places: usize,
+    suggestions: Suggestions,
     /// Errors beyond [`ERRORS_KEPT_MAX`].
     more_errors: usize,
 }
@@ -108,8 +108,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Which of `known` was probably meant by `name`.
-    pub(super) fn did_you_mean<S: AsRef<str>>(&self, name: &str, known: &[S]) -> Option<String> {
-        if self.errors.len() < ERRORS_KEPT_MAX { did_you_mean(name, known) } else { None }
+    pub(super) fn did_you_mean<S: AsRef<str>>(
+        &self,
+        name: &str,
+        known: impl IntoIterator<Item = S>,
+    ) -> Option<String> {
+        self.suggestions.did_you_mean(name, known)
     }
 
     /// The errors in the order of the file, the first ten of them, then the warnings.

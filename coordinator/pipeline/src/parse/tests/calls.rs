@@ -244,3 +244,11 @@ fn told(text: &str, called: &[(&str, &str)]) -> String {
         }
     }
 }
+
+#[test]
+fn a_call_with_thousands_of_unknown_inputs_gets_ten_errors() {
+    let with = String::from_iter((0..2_000).map(|number| format!("input{number}: x, ")));
+    let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, with: {{{with}name: x}}}}");
+    let called = Called::from([("c.yml".to_owned(), CALLED.to_owned())]);
+    assert_eq!(parse_with("ci.yml", text.as_bytes(), None, &called).unwrap_err().len(), 10);
+}
