@@ -44,9 +44,9 @@ pub use pipeline::{
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Fate, Group, Part, Plan, PlannedJob, Queued, Replaced, RunName, Site,
+    Alone, Deploys, Fate, Group, Memo, Part, Plan, PlannedJob, Queued, Replaced, RunName, Site,
     Submission, Verdict, dependencies, is_called_by_attempt, is_meant, is_of, meant,
-    needs_new_plan, of_any_leg, outermost, plan, run_group, run_name,
+    needs_new_plan, of_any_leg, outermost, plan, plan_next, run_group, run_name,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

@@ -3,6 +3,7 @@
 //! The core says when a plan is due and refuses all but the one that names its
 //! revision; the planner computes, and never leaves a due run without an answer.
 
+mod history;
 mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,13 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::blocking;
-use steading_core::{
-    Concurrency, Job, LEVEL_SIXTH, NewJob, Outcome, Proposal, Rejection, Run, State,
-};
+use steading_core::{Concurrency, LEVEL_SIXTH, NewJob, Proposal, Rejection, Run, State};
 use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
-use steading_model::{Conclusion, FailureClass, JobId, RequestId, RunId};
+use steading_model::{Conclusion, FailureClass, RequestId, RunId};
 use steading_pipeline::job::EndedJob;
-use steading_pipeline::{Fate, RunName, Site, Verdict};
+use steading_pipeline::{RunName, Site, Verdict};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,6 +28,7 @@ use crate::blocking::giving_way;
 use crate::intake::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
 use crate::intake::submission::RUN_STAND_IN;
 use crate::replica::{ProposeError, Replica};
+use history::{Histories, History};
 use rows::{concurrency, fitting, new_job, no_spec, outcome, spec_bytes};
 
 /// Plans made at once. They take a core each while nobody else wants it, and a large one lets small
@@ -65,11 +65,18 @@ pub(crate) struct Planner {
     /// Bounded by the open runs.
     due: Mutex<BTreeSet<RunId>>,
     wake: Notify,
+    histories: Arc<Histories>,
 }
 
 impl Planner {
     pub(crate) fn new(replica: Replica, documents: Arc<Documents>) -> Self {
-        Self { replica, documents, due: Mutex::default(), wake: Notify::new() }
+        Self {
+            replica,
+            documents,
+            due: Mutex::default(),
+            wake: Notify::new(),
+            histories: Arc::default(),
+        }
     }
 
     /// A plan of the run is due.
@@ -81,6 +88,7 @@ impl Planner {
     /// Plans are another leader's to make.
     pub(crate) fn forget(&self) {
         self.due.lock().clear();
+        self.histories.clear();
     }
 
     /// Plans what is due until `stop`.
@@ -181,9 +189,15 @@ impl Planner {
 
     async fn plan(&self, state: &Arc<State>, run: RunId, patient: bool) -> Option<Planned> {
         let (documents, state) = (Arc::clone(&self.documents), Arc::clone(state));
+        let histories = Arc::clone(&self.histories);
         let planned = blocking(move || {
-            let row = state.run(run)?;
-            Some(plan_run(&documents.of(row.definition.space()), &state, row))
+            let (row, mut history) = (state.run(run)?, histories.take(run));
+            let planned =
+                plan_run(&documents.of(row.definition.space()), &state, row, &mut history);
+            if planned.as_ref().is_ok_and(|it| !it.complete) {
+                histories.keep(run, history);
+            }
+            Some(planned)
         });
         Some(match planned.await {
             Ok(Some(Ok(planned))) => planned,
@@ -240,17 +254,13 @@ fn plan_run(
     documents: &ProjectDocuments,
     state: &State,
     run: &Run,
+    history: &mut History,
 ) -> Result<Planned, DocumentError> {
     let parsed = documents.submission(&run.definition.submission)?;
-    let results = results_of(documents, state, run.id)?;
+    history.update(documents, state, run)?;
     let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
     let submission = submission(&parsed, documents.all().site());
-    let leaves_out = submission.leaves_out();
-    let fates = Vec::from_iter(state.jobs_of(run.id).take_while(|_| leaves_out).map(|job| {
-        let skipped = job.outcome().filter(|it| it.conclusion == Conclusion::Skipped);
-        let skipped = skipped.map(|it| &*it.message);
-        Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
-    }));
+    let fates = if submission.leaves_out() { history.skipped(state) } else { Vec::new() };
     let replaced = crate::retry::replaced(state, run);
     let retried_by = run.retried_by.as_ref().map(|it| state.actor_of(it));
     let submission = steading_pipeline::Submission {
@@ -265,10 +275,10 @@ fn plan_run(
         cancelled: run.cancel.is_some(),
         ..submission
     };
-    plan(
+    plan_with(
         documents,
         &submission,
-        &results,
+        || history.plan(&submission, state, run.id),
         if state.feature_level() >= LEVEL_SIXTH {
             Deploying::Asks(&parsed)
         } else {
@@ -311,6 +321,17 @@ pub(super) fn plan(
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
+    plan_with(documents, submission, plan, deploys, finish)
+}
+
+/// Calls `plan`, stores the job specifications and converts the planned jobs to rows. Blocks.
+fn plan_with(
+    documents: &ProjectDocuments,
+    submission: &steading_pipeline::Submission<'_>,
+    plan: impl FnOnce() -> Result<steading_pipeline::Plan, String> + Send,
+    deploys: Deploying<'_>,
+    finish: impl Fn(Bytes) -> Bytes,
+) -> Result<Planned, DocumentError> {
     // On a person's own machine the others are that person's programs, and nobody else's runs.
     let is_alone = matches!(submission.site, Site::Alone(_));
     let plan = if is_alone { plan() } else { giving_way(plan) };
@@ -416,68 +437,6 @@ fn failed_plan(why: &str) -> Planned {
         ..NewJob::alone(PLAN_FAILURE_KEY, no_spec())
     };
     Planned { jobs: vec![job], complete: true }
-}
-
-/// What the planner is told: the created keys, and of those whose legs have all ended
-/// how each ended.
-fn results_of(
-    documents: &ProjectDocuments,
-    state: &State,
-    run: RunId,
-) -> Result<Results, DocumentError> {
-    let mut results = Results::default();
-    let mut open: BTreeSet<&str> = BTreeSet::new();
-    // In the order in which they ended: of the legs of a matrix the last one has its say.
-    let mut jobs: Vec<&Job> = state.jobs_of(run).collect();
-    jobs.sort_by_key(|job| (job.finished, job.version));
-    for job in jobs {
-        let definition = &job.definition;
-        if !results.created.contains(&definition.key) {
-            results.created.insert(definition.key.clone());
-        }
-        let Some(outcome) = job.outcome() else {
-            open.insert(&definition.key);
-            continue;
-        };
-        if !definition.needed || open.contains(definition.key.as_str()) {
-            continue;
-        }
-        let mut ended = ended_job(documents, job.id, definition, outcome)?;
-        if state.is_lost_lock(job) {
-            ended.class = Some(FailureClass::Cancelled);
-        }
-        results.ended.entry(definition.key.clone()).or_default().push(ended);
-    }
-    results.ended.retain(|key, _| !open.contains(key.as_str()));
-    Ok(results)
-}
-
-fn ended_job(
-    documents: &ProjectDocuments,
-    job: JobId,
-    definition: &NewJob,
-    outcome: &Outcome,
-) -> Result<EndedJob, DocumentError> {
-    let result = outcome.result.as_ref().map(|digest| documents.result(digest)).transpose();
-    let mut conclusion = outcome.conclusion;
-    let outputs = match result {
-        Ok(result) => result.map_or_else(BTreeMap::new, |result| result.outputs.clone()),
-        Err(error @ (DocumentError::Missing { .. } | DocumentError::Unreadable { .. })) => {
-            // Others would be planned with outputs that are not those of the job. As a
-            // failure it is seen, and what depends on it does not start.
-            tracing::error!(%job, %error, "the result of a job listed in `needs` was lost");
-            conclusion = Conclusion::Failure;
-            BTreeMap::new()
-        }
-        Err(error) => return Err(error),
-    };
-    Ok(EndedJob {
-        leg: definition.leg,
-        conclusion,
-        class: outcome.class,
-        continue_on_error: definition.continue_on_error,
-        outputs,
-    })
 }
 
 /// Cuts a plan into chunks that hold whole keys, each within the bound.

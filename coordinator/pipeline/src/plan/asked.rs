@@ -13,6 +13,7 @@
 //! that would not have run anyway. A check in the CLI would not work either, because its verdict
 //! would not be part of the run.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 use std::rc::Rc;
@@ -62,6 +63,7 @@ impl Planner<'_> {
     pub(super) fn check_has_run(
         &self,
         so_far: SoFar<'_>,
+        earlier: &[Fate<'_>],
         last: &mut Vec<PlannedJob>,
     ) -> Result<(), String> {
         let legs = &self.wanted_legs;
@@ -70,9 +72,8 @@ impl Planner<'_> {
             let mut again = Planner::new(self.submission, Rc::new(Ledger::new(self.submission)));
             (again.chosen, again.wanted_legs) = (self.chosen.clone(), Rc::clone(legs));
             legs.is_noting.set(true);
-            plan_pipeline(&again, so_far, &mut Vec::new());
+            plan_pipeline(&again, SoFar { memo: &RefCell::default(), ..so_far }, &mut Vec::new());
         }
-        let earlier = self.submission.run.map_or(&[][..], |run| run.fates);
         let all = Vec::from_iter(earlier.iter().copied().chain(last.iter().map(Fate::of)));
         let Some((why, job)) = self.missed(&all).zip(self.pipeline.jobs.first()) else {
             return Ok(());

@@ -17,11 +17,14 @@ mod leg;
 mod lock;
 mod part;
 mod planner;
+mod progress;
 mod refusal;
 mod replaced;
 mod results;
 mod rollouts;
+mod walk;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -40,6 +43,8 @@ use planner::Planner;
 use refusal::{outlives_cancel, refusal};
 pub use replaced::Replaced;
 use results::{JobResult, Results};
+pub use walk::Memo;
+use walk::{Walk, results_so_far};
 
 /// What was submitted, and all that the planner may know besides results.
 #[derive(Clone, Debug)]
@@ -87,7 +92,8 @@ pub struct RunName<'a> {
     pub retried_by: Option<&'a str>,
     /// Of a run that was retried, in the order of the keys.
     pub queued: &'a [Queued<'a>],
-    /// Of all jobs so far, where the submission [leaves some out](Submission::leaves_out).
+    /// The fates of all jobs so far, if the submission [leaves some out](Submission::leaves_out).
+    /// [`plan_next`] needs only the skipped jobs here.
     pub fates: &'a [Fate<'a>],
     /// The jobs that a retry removed and that have no successor yet, sorted by key.
     pub replaced: &'a [Replaced<'a>],
@@ -221,8 +227,26 @@ pub fn plan(
     ended: &BTreeMap<String, Vec<EndedJob>>,
     created: &BTreeSet<String>,
 ) -> Result<Plan, String> {
+    let all_fates = || submission.run.map(|run| run.fates.to_vec()).unwrap_or_default();
+    plan_next(submission, ended, created, &mut Memo::default(), all_fates)
+}
+
+/// Plans the same jobs as [`plan`], but skips the work that `memo` has recorded in the run's earlier
+/// plans. `all_fates` is called only for the run's last plan.
+///
+/// # Errors
+///
+/// As [`plan`].
+pub fn plan_next<'f>(
+    submission: &Submission<'_>,
+    ended: &BTreeMap<String, Vec<EndedJob>>,
+    created: &BTreeSet<String>,
+    memo: &mut Memo,
+    all_fates: impl FnOnce() -> Vec<Fate<'f>>,
+) -> Result<Plan, String> {
     let mut jobs = Vec::new();
-    let so_far = SoFar { ended, created };
+    let shared = RefCell::new(std::mem::take(memo));
+    let so_far = SoFar { ended, created, memo: &shared };
     let ledger = Rc::new(Ledger::new(submission));
     let complete = {
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
@@ -232,13 +256,14 @@ pub fn plan(
         let Planned { complete, results } = plan_pipeline(&planner, so_far, &mut jobs);
         rollouts::defer_to_rollouts(submission, &results, so_far, &mut jobs);
         if complete && submission.leaves_out() && !submission.cancelled && !ledger.asks_for_run() {
-            planner.check_has_run(so_far, &mut jobs)?;
+            planner.check_has_run(so_far, &all_fates(), &mut jobs)?;
         }
         complete
     };
     if let Some(why) = ledger.refusal() {
         return Err(why.clone());
     }
+    *memo = shared.into_inner();
     let asks_for_run = ledger.asks_for_run();
     let parts = Rc::into_inner(ledger).map(Ledger::into_parts).unwrap_or_default();
     let jobs = replaced::with_successors(jobs, submission.run.map_or(&[], |run| run.replaced));
@@ -250,125 +275,63 @@ pub fn plan(
 struct SoFar<'a> {
     ended: &'a BTreeMap<String, Vec<EndedJob>>,
     created: &'a BTreeSet<String>,
+    memo: &'a RefCell<Memo>,
 }
 
-/// How far a pipeline is planned.
+/// How far a workflow is planned.
 struct Planned<'a> {
-    /// Every key has its jobs.
+    /// Whether every job of the workflow has been created or planned.
     complete: bool,
     results: Results<'a>,
 }
 
-/// Jobs that are not planned yet. Each need is looked at once, so that a chain of thousands
-/// takes no longer than as many jobs side by side.
-struct Waiting<'a> {
-    /// In the order of the file, with how many needs have not ended.
-    jobs: Vec<(&'a Job, usize)>,
-    /// Positions of those who need a key.
-    by_need: BTreeMap<&'a str, Vec<usize>>,
-    ready: BTreeSet<usize>,
-    left: usize,
-}
-
-impl<'a> Waiting<'a> {
-    fn new(open: impl Iterator<Item = &'a Job>, results: &Results<'_>) -> Self {
-        let (mut jobs, mut by_need) = (Vec::new(), BTreeMap::<&str, Vec<usize>>::new());
-        let mut ready = BTreeSet::new();
-        for (position, job) in open.enumerate() {
-            let needs = job.needs.iter().map(|need| need.key.as_str());
-            let needs: BTreeSet<&str> = needs.filter(|need| !results.has_ended(need)).collect();
-            if needs.is_empty() {
-                ready.insert(position);
-            }
-            jobs.push((job, needs.len()));
-            needs.into_iter().for_each(|need| by_need.entry(need).or_default().push(position));
-        }
-        let left = jobs.len();
-        Self { jobs, by_need, ready, left }
-    }
-
-    /// Those whose needs have all ended.
-    fn take_ready(&mut self) -> Vec<&'a Job> {
-        let ready = std::mem::take(&mut self.ready);
-        self.left -= ready.len();
-        ready.into_iter().map(|position| self.jobs[position].0).collect()
-    }
-
-    fn end(&mut self, key: &str) {
-        for position in self.by_need.remove(key).unwrap_or_default() {
-            let needs = &mut self.jobs[position].1;
-            *needs -= 1;
-            if *needs == 0 {
-                self.ready.insert(position);
-            }
-        }
-    }
-
-    const fn is_empty(&self) -> bool {
-        self.left == 0
-    }
-}
-
-/// Plans the jobs of one pipeline, and of those that it calls.
+/// Plans the jobs of one workflow, and the jobs of the workflows that it calls.
 fn plan_pipeline<'a>(
     planner: &Planner<'a>,
     so_far: SoFar<'_>,
     jobs: &mut Vec<PlannedJob>,
 ) -> Planned<'a> {
-    let pipeline = planner.pipeline;
-    let mut results = results_so_far(planner, so_far);
-    let is_chosen = |key: &str| planner.chosen.as_ref().is_none_or(|chosen| chosen.contains(key));
-    let needs = pipeline.jobs.iter().filter(|job| is_chosen(&job.key)).flat_map(|job| &job.needs);
-    let needed: BTreeSet<&str> = needs.map(|need| need.key.as_str()).collect();
-    let is_open = |job: &&Job| {
-        is_chosen(job.key.as_str()) && !so_far.created.contains(&planner.key(&job.key))
-    };
-    let mut waiting = Waiting::new(pipeline.jobs.iter().filter(is_open), &results);
+    let mut walk = Walk::resume(planner, so_far);
     let mut complete = true;
     loop {
-        let ready = waiting.take_ready();
-        if ready.is_empty() {
+        let uncreated = walk.next_uncreated(planner, so_far);
+        if uncreated.is_empty() {
             break;
         }
-        for job in ready {
+        for at in uncreated {
             if planner.ledger.refusal().is_some() {
-                return Planned { complete: false, results };
+                return Planned { complete: false, results: walk.results };
             }
-            let needed = planner.is_needed() || needed.contains(job.key.as_str());
+            let (job, needed) = (&planner.pipeline.jobs[at], walk.is_needed(planner, at));
             if let Some(call) = &job.call {
-                let called = call::plan_call(planner, &results, (job, call), needed, so_far, jobs);
+                let before = jobs.len();
+                let called =
+                    call::plan_call(planner, &walk.results, (job, call), needed, so_far, jobs);
                 complete &= called.complete;
                 if let Some(result) = called.result {
-                    results.end(job, result);
-                    waiting.end(&job.key);
+                    // Jobs of this plan do not exist until the plan is accepted.
+                    walk.end(at, result, called.complete && jobs.len() == before);
                 }
                 continue;
             }
-            let mut legs = plan_job(planner, &results, job);
+            let mut legs = plan_job(planner, &walk.results, job);
             for leg in &mut legs {
                 leg.needed = needed;
             }
             if let Some(result) = JobResult::of_decided(&legs) {
-                results.end(job, result);
-                waiting.end(&job.key);
+                walk.end(at, result, false);
             }
             planner.ledger.add_jobs(legs.len());
             jobs.extend(legs);
         }
     }
-    complete &= waiting.is_empty();
+    complete &= walk.finish(planner, so_far);
+    let results = walk.results;
     if complete && planner.wanted_legs.is_noting.get() {
-        planner.note_computed_legs(&results, pipeline.jobs.iter().filter(|it| is_chosen(&it.key)));
+        let chosen = planner.pipeline.jobs.iter().filter(|job| planner.is_chosen(job));
+        planner.note_computed_legs(&results, chosen);
     }
     Planned { complete, results }
-}
-
-/// The results of the jobs of one pipeline that have ended, without the results of its calls.
-fn results_so_far<'a>(planner: &Planner<'a>, so_far: SoFar<'_>) -> Results<'a> {
-    Results::new(planner.pipeline, |key| {
-        let key = planner.key(key);
-        Some((so_far.ended.get(&key)?, planner.ledger.was_left_out(&key)))
-    })
 }
 
 /// The concurrency group of the whole run. `github` must tell runs apart wherever the

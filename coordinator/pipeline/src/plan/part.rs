@@ -79,8 +79,9 @@ impl Part {
         }
         let (mut open, mut chosen) = (Vec::new(), BTreeSet::new());
         open.extend(self.jobs.iter().map(String::as_str));
+        let by_key = BTreeMap::from_iter(pipeline.jobs.iter().map(|job| (job.key.as_str(), job)));
         while let Some(key) = open.pop() {
-            let Some(job) = pipeline.jobs.iter().find(|job| job.key == key) else {
+            let Some(&job) = by_key.get(key) else {
                 let known: Vec<&str> = pipeline.jobs.iter().map(|job| job.key.as_str()).collect();
                 let is_called = |job: &&Job| job.name.as_ref().is_some_and(|it| it.value == key);
                 let by_name = pipeline.jobs.iter().find(is_called);

@@ -1,10 +1,11 @@
 //! How the jobs before a job ended: one result a key, however many legs it had.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use steading_model::{Conclusion, FailureClass};
 
+use super::progress::Progress;
 use super::{PlannedJob, Verdict};
 use crate::expression::{Nothing, Object, Status, Value, World};
 use crate::job::EndedJob;
@@ -50,29 +51,37 @@ impl JobResult {
     }
 }
 
-/// The results of all keys that have ended.
+/// The results of the jobs of one workflow that have ended.
 #[derive(Debug)]
 pub(super) struct Results<'a> {
-    jobs: BTreeMap<&'a str, &'a Job>,
-    ended: BTreeMap<&'a str, JobResult>,
-    /// Found once, however many jobs ask: chains may be thousands long.
-    upstream: RefCell<BTreeMap<&'a str, Upstream<'a>>>,
+    pipeline: &'a Pipeline,
+    /// Holds the settled results.
+    pub(super) progress: Arc<Progress<Ended>>,
+    /// The results that hold only for this plan, by position.
+    unsettled: BTreeMap<usize, Ended>,
 }
 
-/// What a job and all before it came to.
+/// A job that has ended.
+#[derive(Clone, Debug)]
+pub(super) struct Ended {
+    result: JobResult,
+    upstream: Upstream,
+}
+
+/// A summary of a job and of all jobs that it needs, directly or indirectly.
 #[derive(Clone, Copy, Debug, Default)]
-struct Upstream<'a> {
-    /// One of them failed.
+struct Upstream {
+    /// One of the jobs failed.
     failed: bool,
-    /// One of them [is withheld](JobResult::is_withheld).
+    /// One of the jobs [is withheld](JobResult::is_withheld).
     withheld: bool,
-    /// One of them did not succeed, and was not left out.
+    /// One of the jobs did not succeed, and was not left out.
     imperfect: bool,
-    /// The nearest that was.
-    left_out: Option<&'a str>,
+    /// The position of the nearest job that was left out.
+    left_out: Option<usize>,
 }
 
-impl Upstream<'_> {
+impl Upstream {
     fn and(self, other: Self) -> Self {
         Self {
             failed: self.failed || other.failed,
@@ -88,39 +97,39 @@ impl Upstream<'_> {
 }
 
 impl<'a> Results<'a> {
-    /// `legs_of`: how the legs of a key ended, if all have, and whether one was left out.
-    pub(super) fn new<'e>(
-        pipeline: &'a Pipeline,
-        legs_of: impl Fn(&str) -> Option<(&'e Vec<EndedJob>, bool)>,
-    ) -> Self {
-        let jobs = pipeline.jobs.iter().map(|job| (job.key.as_str(), job)).collect();
-        let ended = pipeline.jobs.iter().filter_map(|job| {
-            let key = job.key.as_str();
-            Some((key, summarise(job, legs_of(key)?)))
-        });
-        Self { jobs, ended: ended.collect(), upstream: RefCell::default() }
+    pub(super) const fn new(pipeline: &'a Pipeline, progress: Arc<Progress<Ended>>) -> Self {
+        Self { pipeline, progress, unsettled: BTreeMap::new() }
     }
 
     pub(super) fn job(&self, key: &str) -> Option<&'a Job> {
-        self.jobs.get(key).copied()
+        self.pipeline.jobs.get(*self.progress.positions.get(key)?)
     }
 
-    pub(super) fn has_ended(&self, key: &str) -> bool {
-        self.ended.contains_key(key)
+    fn ended(&self, key: &str) -> Option<&Ended> {
+        let at = self.progress.positions.get(key)?;
+        self.progress.settled.get(at).or_else(|| self.unsettled.get(at))
+    }
+
+    fn result(&self, key: &str) -> Option<&JobResult> {
+        Some(&self.ended(key)?.result)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &JobResult> {
+        self.progress.settled.values().chain(self.unsettled.values()).map(|it| &it.result)
     }
 
     pub(super) fn is_left_out(&self, key: &str) -> bool {
-        self.ended.get(key).is_some_and(JobResult::is_left_out)
+        self.result(key).is_some_and(JobResult::is_left_out)
     }
 
-    /// Whether anything of the pipeline was left out.
+    /// Whether any part of the workflow was left out.
     pub(super) fn is_in_part(&self) -> bool {
-        self.ended.values().any(|it| it.is_in_part)
+        self.all().any(|it| it.is_in_part)
     }
 
-    /// Whether anything of the pipeline [is withheld](JobResult::is_withheld).
+    /// Whether any job of the workflow [is withheld](JobResult::is_withheld).
     pub(super) fn is_withheld(&self) -> bool {
-        self.ended.values().any(|it| it.is_withheld)
+        self.all().any(|it| it.is_withheld)
     }
 
     /// Whether the job needs such a one, directly or not.
@@ -128,68 +137,51 @@ impl<'a> Results<'a> {
         self.upstream(job).withheld
     }
 
-    /// One that the job needs, directly or not, and that was left out.
+    /// A job that was left out and that `job` needs, directly or indirectly.
     pub(super) fn left_out_before(&self, job: &Job) -> Option<&'a str> {
-        self.upstream(job).left_out
+        Some(self.pipeline.jobs.get(self.upstream(job).left_out?)?.key.as_str())
     }
 
-    /// One that was left out, for which outputs of this key may be others than in a whole run.
+    /// A job that was left out, and whose absence may have changed the outputs of `key`.
     pub(super) fn unwritten_for(&self, key: &str) -> Option<&'a str> {
-        let (key, result) = self.ended.get_key_value(key)?;
+        let (job, result) = (self.job(key)?, self.result(key)?);
         match result.conclusion {
-            Conclusion::Skipped => result.is_in_part.then_some(key),
-            _ => self.left_out_before(self.job(key)?),
+            Conclusion::Skipped => result.is_in_part.then_some(job.key.as_str()),
+            _ => self.left_out_before(job),
         }
     }
 
-    /// What all came to that the job needs, directly or not.
-    fn upstream(&self, job: &Job) -> Upstream<'a> {
-        let mut known = self.upstream.borrow_mut();
-        let named = |job: &Job| -> Vec<&'a str> {
-            let keys = job.needs.iter().filter_map(|need| self.jobs.get_key_value(&*need.key));
-            keys.map(|(key, _)| *key).collect()
+    /// Summarises all jobs that `job` needs, directly or indirectly.
+    fn upstream(&self, job: &Job) -> Upstream {
+        let needs = job.needs.iter().filter_map(|need| self.ended(&need.key));
+        needs.map(|it| it.upstream).fold(Upstream::default(), Upstream::and)
+    }
+
+    /// Records the result of the job at a position. The results of its needs must be recorded first.
+    pub(super) fn end(&mut self, at: usize, result: JobResult, is_settled: bool) {
+        let own = Upstream {
+            failed: result.conclusion == Conclusion::Failure,
+            withheld: result.is_withheld,
+            imperfect: result.seen(true) != Conclusion::Success,
+            left_out: result.is_left_out().then_some(at),
         };
-        let mut open = named(job);
-        while let Some(&key) = open.last() {
-            let Some(result) = self.ended.get(key).filter(|_| !known.contains_key(key)) else {
-                open.pop();
-                continue;
-            };
-            let needs = self.jobs.get(key).map(|job| named(job)).unwrap_or_default();
-            let is_open = |need: &&str| self.ended.contains_key(need) && !known.contains_key(need);
-            let before = open.len();
-            open.extend(needs.iter().copied().filter(is_open));
-            if open.len() == before {
-                let own = Upstream {
-                    failed: result.conclusion == Conclusion::Failure,
-                    withheld: result.is_withheld,
-                    imperfect: result.seen(true) != Conclusion::Success,
-                    left_out: result.is_left_out().then_some(key),
-                };
-                let all = needs.iter().filter_map(|need| known.get(need).copied());
-                let all = all.fold(own, Upstream::and);
-                known.insert(key, all);
-                open.pop();
-            }
+        let ended = Ended { result, upstream: own.and(self.upstream(&self.pipeline.jobs[at])) };
+        if is_settled {
+            Arc::make_mut(&mut self.progress).settle(at, ended);
+        } else {
+            self.unsettled.insert(at, ended);
         }
-        let all = job.needs.iter().filter_map(|need| known.get(&*need.key).copied());
-        all.fold(Upstream::default(), Upstream::and)
     }
 
-    /// Notes how a key ended.
-    pub(super) fn end(&mut self, job: &'a Job, result: JobResult) {
-        self.ended.insert(&job.key, result);
-    }
-
-    /// How all of the pipeline went, once every key has ended.
+    /// The conclusion of the whole workflow, once all its jobs have ended.
     pub(super) fn conclusion(&self) -> Option<Conclusion> {
-        let all = self.ended.len() == self.jobs.len();
-        all.then(|| summary(self.ended.values().map(|result| (result.conclusion, false))))
+        let all = self.progress.settled.len() + self.unsettled.len() == self.pipeline.jobs.len();
+        all.then(|| summary(self.all().map(|result| (result.conclusion, false))))
     }
 
-    /// The `jobs` context, of which the outputs of a called pipeline are made.
+    /// The `jobs` context, from which a called workflow computes its outputs.
     pub(super) fn jobs_context(&self) -> Value {
-        self.context(self.jobs.keys().copied(), false)
+        self.context(self.progress.positions.keys().map(String::as_str), false)
     }
 
     /// The `needs` context of a job.
@@ -204,7 +196,7 @@ impl<'a> Results<'a> {
 
     fn context<'k>(&self, keys: impl Iterator<Item = &'k str>, as_whole: bool) -> Value {
         let members = keys.filter_map(|key| {
-            let ended = self.ended.get(key)?;
+            let ended = self.result(key)?;
             let result = Value::string(ended.seen(as_whole).as_str());
             let outputs = Value::strings(&ended.outputs);
             Some((
@@ -235,7 +227,7 @@ pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
 
 /// One result of several legs, in the order in which they ended. Of an output that several wrote,
 /// the last one's wins that wrote anything.
-fn summarise(job: &Job, (legs, is_in_part): (&Vec<EndedJob>, bool)) -> JobResult {
+pub(super) fn summarise(job: &Job, legs: &[EndedJob], is_in_part: bool) -> JobResult {
     let conclusion = of_legs(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
     let was_cancelled = |leg: &EndedJob| {
         leg.conclusion == Conclusion::Cancelled && leg.class != Some(FailureClass::Timeout)
@@ -308,7 +300,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
     pub(super) fn why_no_success(&self) -> String {
         let worst = |job: &Job| {
             let ended = job.needs.iter().filter_map(|need| {
-                let how = match self.results.ended.get(need.key.as_str())?.seen(self.as_whole) {
+                let how = match self.results.result(&need.key)?.seen(self.as_whole) {
                     Conclusion::Success => return None,
                     Conclusion::Failure => (0, "failed"),
                     Conclusion::Cancelled => (1, "was cancelled"),
@@ -319,8 +311,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
             ended.min()
         };
         let before = |job: &&Job| {
-            let needed =
-                job.needs.iter().filter_map(|need| self.results.jobs.get(&*need.key).copied());
+            let needed = job.needs.iter().filter_map(|need| self.results.job(&need.key));
             needed
                 .take(LOOKED_BACK_MAX)
                 .find(|job| !self.results.upstream(job).went_well(self.as_whole))
@@ -343,9 +334,9 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         let mut open: Vec<&Need> = self.job.needs.iter().collect();
         while let Some(need) = open.pop() {
             let key = need.key.as_str();
-            let Some(result) = self.results.ended.get(key) else { continue };
+            let Some(result) = self.results.result(key) else { continue };
             if seen.insert(key) {
-                open.extend(self.results.jobs.get(key).iter().flat_map(|job| &job.needs));
+                open.extend(self.results.job(key).into_iter().flat_map(|job| &job.needs));
                 if named.iter().any(|job| job.eq_ignore_ascii_case(key)) {
                     found.push(result.seen(self.as_whole));
                 }

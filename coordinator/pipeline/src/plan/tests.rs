@@ -364,6 +364,7 @@ struct Story {
     cancelled: bool,
     /// On a person's machine.
     is_alone: bool,
+    memo: crate::Memo,
 }
 
 impl Story {
@@ -377,7 +378,14 @@ impl Story {
         let parsed = parse_with("ci.yml", text.as_bytes(), None, &called.collect());
         let pipeline = parsed.unwrap_or_else(|errors| panic!("{}", errors[0])).pipeline;
         let (ended, created) = (BTreeMap::new(), BTreeSet::new());
-        Self { pipeline, ended, created, cancelled: false, is_alone: false }
+        Self {
+            pipeline,
+            ended,
+            created,
+            cancelled: false,
+            is_alone: false,
+            memo: crate::Memo::default(),
+        }
     }
 
     fn happens(&mut self, event: &str) {
@@ -427,6 +435,16 @@ impl Story {
     fn plan(&mut self) -> Plan {
         let (ended, created) = (self.ended.clone(), self.created.clone());
         let plan = self.with_submission(|submission| plan(submission, &ended, &created)).unwrap();
+        // Every scenario also checks that the memo of the earlier plans changes nothing.
+        let mut memo = std::mem::take(&mut self.memo);
+        let next =
+            self.with_submission(|it| crate::plan_next(it, &ended, &created, &mut memo, Vec::new));
+        let sorted = |mut plan: Plan| {
+            plan.jobs.sort_by(|one, other| one.key.cmp(&other.key));
+            plan
+        };
+        assert_eq!(sorted(next.unwrap()), sorted(plan.clone()));
+        self.memo = memo;
         for job in &plan.jobs {
             self.created.insert(job.key.clone());
             // As the core has it: what never runs has ended.

@@ -217,3 +217,25 @@ fn planned_of(story: &mut Story, given: &Given) -> Result<Plan, String> {
         plan(&submission, &BTreeMap::new(), &BTreeSet::new())
     })
 }
+
+#[test]
+fn a_plan_does_not_read_the_jobs_that_earlier_plans_have_settled() {
+    let mut story = Story::new(
+        "on: push
+jobs:
+  a: {runs-on: x, steps: []}
+  b: {runs-on: x, needs: a, if: always(), steps: []}
+  c: {runs-on: x, needs: b, if: failure(), steps: []}",
+    );
+    story.plan();
+    story.happens("a failure");
+    story.plan();
+    story.happens("b success");
+    let (mut ended, mut created) = (story.ended.clone(), story.created.clone());
+    ended.remove("a");
+    created.remove("a");
+    let mut memo = std::mem::take(&mut story.memo);
+    let next =
+        story.with_submission(|it| crate::plan_next(it, &ended, &created, &mut memo, Vec::new));
+    assert_eq!(super::describe(&next.unwrap()), "run c; complete");
+}

@@ -482,3 +482,20 @@ fn keys(plan: &Plan) -> String {
         .trim_start_matches("; complete")
         .to_owned()
 }
+
+#[test]
+fn a_job_sees_the_failure_of_a_call_behind_another_call_and_a_job() {
+    let text = "on: push
+jobs:
+  first: {uses: ./c.yml}
+  second: {needs: first, uses: ./c.yml}
+  report: {runs-on: x, needs: second, if: always(), steps: []}
+  deploy: {runs-on: x, needs: report, steps: []}";
+    let called = "on: workflow_call\njobs: {it: {runs-on: x, steps: []}}";
+    let mut story = Story::calling(text, &[("c.yml", called)]);
+    for end in ["first/it success", "second/it failure", "report success"] {
+        story.plan();
+        story.happens(end);
+    }
+    assert_eq!(describe(&story.plan()), "skip deploy; complete");
+}
