@@ -37,6 +37,9 @@ const CRITICAL_OF_LOW: u64 = 8;
 const RECOVERED_OF_LOW: u64 = 4;
 /// Where the store's bound is more than fits until the disk is low: the part of that which blobs get, in hundredths.
 const STORE_PERCENT: u64 = 75;
+/// The share of the space above the low mark that live logs may take, in percent. With
+/// [`STORE_PERCENT`], it leaves space for the Raft log and the state.
+const LOGS_PERCENT: u64 = 15;
 /// So many more files must fit.
 const FILES_MIN: u64 = 100;
 /// How often the task looks.
@@ -77,12 +80,16 @@ impl Marks {
         }
     }
 
+    /// The free bytes above which a disk that was low has enough space again.
+    const fn recovered(self) -> u64 {
+        self.low.saturating_add(self.low / RECOVERED_OF_LOW)
+    }
+
     /// How much room there is now, which was `before`.
     pub(crate) fn room(self, before: Room, free: u64) -> Room {
-        let recovered = self.low.saturating_add(self.low / RECOVERED_OF_LOW);
         if free < self.critical {
             Room::Critical
-        } else if free < self.low || (before != Room::Enough && free < recovered) {
+        } else if free < self.low || (before != Room::Enough && free < self.recovered()) {
             Room::Low
         } else {
             Room::Enough
@@ -105,6 +112,12 @@ impl Disk {
     /// `low` in bytes: zero is never low, none is a part of the disk.
     pub(crate) fn new(dir: &Path, low: Option<u64>, ballast_bytes: u64) -> Self {
         Self { dir: dir.to_owned(), low, ballast_bytes, fault: Arc::default() }
+    }
+
+    /// A disk that always has enough space.
+    #[cfg(test)]
+    pub(crate) fn unwatched() -> Self {
+        Self::new(Path::new(""), Some(0), 0)
     }
 
     /// How much room there is, and the free bytes. A disk that cannot be asked has enough.
@@ -179,6 +192,19 @@ impl Disk {
             "the disk is too small for `store_bytes_max`, using a lower limit"
         );
         bytes
+    }
+
+    /// Lowers `bytes_max` to the share of this disk that live logs may take.
+    pub(crate) fn bound_of_logs(&self, bytes_max: u64) -> u64 {
+        let share = |(total, it): (u64, Marks)| total.saturating_sub(it.low) / 100 * LOGS_PERCENT;
+        self.marks().map_or(bytes_max, share).min(bytes_max)
+    }
+
+    /// How many bytes can be written now without making the disk low or keeping it low. Blocks.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        let spare =
+            |(_, it): (u64, Marks)| self.look(Room::Enough).1.saturating_sub(it.recovered());
+        self.marks().map_or(u64::MAX, spare)
     }
 
     /// What is wrong with another folder's disk, whose room is judged by the same marks. Blocks.

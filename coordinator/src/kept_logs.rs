@@ -59,6 +59,9 @@ const FUNCTION: DigestFunction = DigestFunction::Blake3;
 pub(crate) struct Index {
     /// Digests as `HASH/SIZE`.
     streams: BTreeMap<u32, String>,
+    /// The streams whose end was dropped for lack of space.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    truncated: BTreeSet<u32>,
 }
 
 impl Index {
@@ -69,7 +72,21 @@ impl Index {
 
     fn of(blobs: &BTreeMap<u32, Digest>) -> Self {
         let streams = blobs.iter().map(|(stream, digest)| (*stream, digest.to_string()));
-        Self { streams: streams.collect() }
+        Self { streams: streams.collect(), truncated: BTreeSet::new() }
+    }
+}
+
+/// Whether bytes were dropped from the end of a stream for lack of space, and no result names the
+/// whole stream. `blob` is the stream's blob in the result, or else in `index`. Blocks.
+pub(crate) fn is_truncated(
+    logs: &Logs,
+    (run, work, stream): (RunId, Work, u32),
+    blob: Option<&Digest>,
+    index: Option<&Index>,
+) -> bool {
+    match blob {
+        Some(_) => index.is_some_and(|index| index.truncated.contains(&stream)),
+        None => logs.is_truncated(run, work, stream),
     }
 }
 
@@ -227,12 +244,13 @@ async fn look_after(
         // They are here, and nowhere else to be looked for.
         Fate::Keep if front.origin().is_none() => return Ok(true),
         Fate::Keep => {
-            let known = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
-            let known = stored(front, known.blobs()).await?;
+            let index = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
+            let known = stored(front, index.blobs()).await?;
             let listing = Arc::clone(logs);
             let files = blocking(move || listing.streams(run, work)).await??;
             if !files.iter().all(|(stream, len)| has_all(&known, *stream, *len)) {
-                keep(front, logs, replica.cluster_id(), (run, work), known).await?;
+                keep(front, logs, replica.cluster_id(), (run, work), known, index.truncated)
+                    .await?;
                 return Ok(false);
             }
             Some(known)
@@ -269,35 +287,39 @@ async fn stored(
     Ok(blobs)
 }
 
-/// Makes the files blobs, and names them beside what is `known`.
+/// Stores the files as blobs and writes their index. `known` and `known_truncated` come from the
+/// existing index; the longer copy of each stream is kept.
 async fn keep(
     front: &Front,
     logs: &Arc<Logs>,
     cluster: &str,
     (run, work): (RunId, Work),
     known: BTreeMap<u32, Digest>,
+    known_truncated: BTreeSet<u32>,
 ) -> anyhow::Result<()> {
     let (store, logs) = (front.store().clone(), Arc::clone(logs));
-    let put = move || -> anyhow::Result<BTreeMap<u32, Digest>> {
-        let mut blobs = BTreeMap::new();
+    let put = move || -> anyhow::Result<_> {
+        let (mut blobs, mut truncated) = (BTreeMap::new(), BTreeSet::new());
         for (stream, _) in logs.streams(run, work)? {
             blobs.insert(stream, store.put_file(FUNCTION, &logs.file(run, work, stream))?);
+            truncated.extend(logs.is_truncated(run, work, stream).then_some(stream));
         }
-        Ok(blobs)
+        Ok((blobs, truncated))
     };
-    let mut blobs = blocking(put).await??;
+    let (mut blobs, mut truncated) = blocking(put).await??;
     let lost = front.publish(FUNCTION, blobs.values().copied().collect()).await?;
     anyhow::ensure!(
         lost.is_empty(),
         "the log is missing from the store right after it was written"
     );
     for (stream, known) in known {
-        let ours = blobs.entry(stream).or_insert(known);
-        if known.size > ours.size {
-            *ours = known;
+        if blobs.get(&stream).is_none_or(|ours| ours.size < known.size) {
+            blobs.insert(stream, known);
+            truncated.remove(&stream);
+            truncated.extend(known_truncated.get(&stream));
         }
     }
-    Ok(put_index(front, cluster, run, work, &blobs).await?)
+    Ok(put_index(front, cluster, run, work, &Index { truncated, ..Index::of(&blobs) }).await?)
 }
 
 /// Before the second feature level a retry forgets the results of what failed: names their logs
@@ -324,7 +346,7 @@ pub(crate) async fn keep_results(
         let reading = documents.of(Space::UNDIVIDED);
         // One that is lost names nothing.
         let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
-        put_index(documents.front(), cluster, run, work, &facts.logs).await
+        put_index(documents.front(), cluster, run, work, &Index::of(&facts.logs)).await
     };
     stream::iter(failed).map(name).buffer_unordered(RESULTS_AT_ONCE).try_collect().await
 }
@@ -354,10 +376,10 @@ async fn put_index(
     cluster: &str,
     run: RunId,
     work: Work,
-    blobs: &BTreeMap<u32, Digest>,
+    index: &Index,
 ) -> Result<(), OriginError> {
     let Some(origin) = front.origin() else { return Ok(()) };
-    let bytes = serde_json::to_vec(&Index::of(blobs)).unwrap_or_default();
+    let bytes = serde_json::to_vec(index).unwrap_or_default();
     origin.put_object(&[LOGS, &of_run(cluster, run), &of(work)], bytes.into()).await
 }
 
@@ -372,6 +394,7 @@ mod tests {
     use steading_model::JobId;
 
     use super::*;
+    use crate::disk::Disk;
     use crate::intake::secrets::Sealer;
     use crate::replica::{Options, Started};
 
@@ -409,7 +432,7 @@ mod tests {
         let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), None);
         let documents =
             Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
-        let logs = Arc::new(Logs::open(&dir.path().join("logs")).unwrap());
+        let logs = Arc::new(Logs::open(&dir.path().join("logs"), Disk::unwatched()).unwrap());
         // Of jobs that the run has no more.
         for job in 2..3 * PASS_MAX as u64 {
             let work = Work { job: JobId::from_counter(job), attempt: 1 };

@@ -15,6 +15,7 @@ use std::sync::{Arc, LazyLock};
 
 use aho_corasick::AhoCorasick;
 use memchr::{memchr_iter, memmem};
+use steading_cas::BlobFile;
 use steading_core::{Job, State};
 use steading_model::limits::head;
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
@@ -28,7 +29,7 @@ use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::intake::documents::{Documents, ProjectDocuments, unless_gone};
 use crate::kept_logs;
-use crate::logs::Logs;
+use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
 
 /// For each so many bytes it is remembered how many lines come before them.
 const BLOCK: u64 = 64 << 10;
@@ -91,6 +92,17 @@ pub(crate) struct Lines {
     reads: Arc<Semaphore>,
 }
 
+/// One stream of an attempt's log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogStream {
+    /// Its length in bytes.
+    pub(crate) len: u64,
+    /// Its blob, unless the file on this coordinator is longer.
+    blob: Option<Digest>,
+    /// Whether its end was dropped for lack of space.
+    is_truncated: bool,
+}
+
 /// Of whole blocks from the beginning of a log.
 #[derive(Clone, Debug, Default)]
 struct Index {
@@ -127,19 +139,19 @@ impl Lines {
         Self { documents, logs, cluster: cluster.to_owned(), known, reads }
     }
 
-    /// The streams of an attempt that have bytes: how many, and the blob where the files here have no more.
+    /// The streams to which an attempt has written.
     pub(crate) async fn streams(
         &self,
         state: &State,
         run: RunId,
         work: Work,
-    ) -> Result<BTreeMap<u32, (u64, Option<Digest>)>, Status> {
+    ) -> Result<BTreeMap<u32, LogStream>, Status> {
         let (documents, logs) = (self.documents_of(state, run)?, Arc::clone(&self.logs));
-        let mut blobs = BTreeMap::new();
+        let (mut blobs, mut index) = (BTreeMap::new(), None);
         let result = state.result_of(work);
         if result.is_none() && state.lease(work).is_none() {
-            let index = kept_logs::index(documents.front(), &self.cluster, run, work).await?;
-            blobs = index.map(|it| it.blobs()).unwrap_or_default();
+            index = kept_logs::index(documents.front(), &self.cluster, run, work).await?;
+            blobs = index.as_ref().map(kept_logs::Index::blobs).unwrap_or_default();
         }
         blocking(move || {
             // A result that is lost takes nothing from the files.
@@ -147,14 +159,20 @@ impl Lines {
                 result.and_then(|it| documents.result(&it).ok()).iter().flat_map(|it| &it.logs),
             );
             let files = logs.streams(run, work).map_err(internal)?;
-            let mut all: BTreeMap<_, _> =
-                files.into_iter().map(|(stream, len)| (stream, (len, None))).collect();
-            for (stream, blob) in blobs {
-                if all.get(&stream).is_none_or(|(len, _)| *len <= blob.size) {
-                    all.insert(stream, (blob.size, Some(blob)));
+            let mut all: BTreeMap<_, _> = (files.into_iter())
+                .map(|(stream, len)| (stream, LogStream { len, ..LogStream::default() }))
+                .collect();
+            for (stream, blob) in &blobs {
+                let it = all.entry(*stream).or_default();
+                if it.len <= blob.size {
+                    (it.len, it.blob) = (blob.size, Some(*blob));
                 }
             }
-            all.retain(|_, (len, _)| *len > 0);
+            for (stream, it) in &mut all {
+                let (of, blob) = ((run, work, *stream), blobs.get(stream));
+                it.is_truncated = kept_logs::is_truncated(&logs, of, blob, index.as_ref());
+            }
+            all.retain(|_, it| it.len > 0 || it.is_truncated);
             Ok(all)
         })
         .await?
@@ -178,27 +196,30 @@ impl Lines {
         (run, work): (RunId, Work),
         wanted: v1::ReadLinesRequest,
     ) -> Result<v1::Lines, Status> {
-        let Some((_, blob)) = self.streams(state, run, work).await?.remove(&wanted.stream) else {
+        let Some(stream) = self.streams(state, run, work).await?.remove(&wanted.stream) else {
             return Ok(v1::Lines::default());
         };
         let (documents, this) = (self.documents_of(state, run)?, self.clone());
+        let notice = if state.lease(work).is_some() { PAUSED_NOTICE } else { TRUNCATED_NOTICE };
         let seat = Arc::clone(&self.reads).acquire_owned().await;
         blocking(move || {
             let _seat = seat;
-            let kept = blob
+            let kept = (stream.blob)
                 .map(|blob| documents.front().open_blocking(DigestFunction::Blake3, &blob))
                 .transpose()?;
-            let Some(file) = kept
-                .flatten()
-                .or_else(|| File::open(this.logs.file(run, work, wanted.stream)).ok())
-            else {
+            let Some(file) = kept.flatten().or_else(|| {
+                File::open(this.logs.file(run, work, wanted.stream)).ok().map(Into::into)
+            }) else {
                 return Ok(v1::Lines::default());
             };
             let key = (work, wanted.stream);
             let mut index = this.known.get(&key).map(Arc::unwrap_or_clone).unwrap_or_default();
-            let lines = index
+            let mut lines = index
                 .read(&file, &wanted)
                 .map_err(|error| Status::internal(format!("cannot read the log: {error}")))?;
+            if stream.is_truncated || file.size().is_ok_and(|len| len < stream.len) {
+                notice.clone_into(&mut lines.notice);
+            }
             let weight = index.ends.len() + 16;
             this.known.insert(key, Arc::new(index), weight);
             Ok(lines)
@@ -225,8 +246,8 @@ impl Lines {
 
 impl Index {
     /// Learns what is new in the file first. Blocks.
-    fn read(&mut self, file: &File, wanted: &v1::ReadLinesRequest) -> io::Result<v1::Lines> {
-        let len = file.metadata()?.len();
+    fn read(&mut self, file: &BlobFile, wanted: &v1::ReadLinesRequest) -> io::Result<v1::Lines> {
+        let len = file.size()?;
         if self.ends.len() as u64 * BLOCK > len {
             // A crash took some of it.
             *self = Self::default();
@@ -258,11 +279,11 @@ impl Index {
             lines.extend(whole.split(|byte| *byte == b'\n').take(count - lines.len()).map(shown));
         }
         let found = all.find(file, sought(&wanted.find), len)?;
-        Ok(v1::Lines { from, lines, total, failing, found })
+        Ok(v1::Lines { from, lines, total, failing, found, notice: String::new() })
     }
 
     /// As [`v1::Lines::found`].
-    fn find(&self, file: &File, message: &str, len: u64) -> io::Result<u64> {
+    fn find(&self, file: &BlobFile, message: &str, len: u64) -> io::Result<u64> {
         let (mut plain, is_cut) = (0, message.len() + char::MAX.len_utf8() > FIND_BYTES_MAX);
         for block in (0..self.ends.len()).take_while(|_| !message.is_empty()) {
             // With the mark of one that begins where the block does.
@@ -291,7 +312,7 @@ impl Index {
         Ok(plain)
     }
 
-    fn learn(&mut self, file: &File, len: u64) -> io::Result<()> {
+    fn learn(&mut self, file: &BlobFile, len: u64) -> io::Result<()> {
         let bytes = piece(file, self.ends.len() as u64 * BLOCK, BLOCK + OVERLAP, len)?;
         let (own, before) =
             (bytes.len().min(BLOCK as usize), self.ends.last().copied().unwrap_or(0));
@@ -315,7 +336,7 @@ impl Index {
     }
 
     /// Where the line of this number begins, bytes.
-    fn start_of(&self, file: &File, line: u64, len: u64) -> io::Result<u64> {
+    fn start_of(&self, file: &BlobFile, line: u64, len: u64) -> io::Result<u64> {
         let Some(skipped) = line.checked_sub(2) else { return Ok(0) };
         let block = self.ends.partition_point(|ends| *ends <= skipped);
         let before = block.checked_sub(1).map_or(0, |before| self.ends[before]);
@@ -326,7 +347,7 @@ impl Index {
 }
 
 /// Up to `max` bytes of the first `len`.
-fn piece(file: &File, offset: u64, max: u64, len: u64) -> io::Result<Vec<u8>> {
+fn piece(file: &BlobFile, offset: u64, max: u64, len: u64) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; max.min(len.saturating_sub(offset)) as usize];
     file.read_exact_at(&mut bytes, offset)?;
     Ok(bytes)
@@ -365,6 +386,10 @@ mod tests {
 
     use super::*;
 
+    fn opened(file: &File) -> BlobFile {
+        file.try_clone().unwrap().into()
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
@@ -378,7 +403,7 @@ mod tests {
                 file.write_all(&piece).unwrap();
                 log.extend(piece);
                 let all: Vec<String> = log.split_inclusive(|it| *it == b'\n').map(|it| shown(it.strip_suffix(b"\n").unwrap_or(it))).collect();
-                let got = index.read(&file, &v1::ReadLinesRequest { from, count: 3, ..Default::default() }).unwrap();
+                let got = index.read(&opened(&file), &v1::ReadLinesRequest { from, count: 3, ..Default::default() }).unwrap();
                 let first = if (1..=all.len() as u64).contains(&from) { from as usize - 1 } else { all.len().saturating_sub(3) };
                 prop_assert_eq!((got.total, got.from), (all.len() as u64, first as u64 + 1));
                 prop_assert_eq!(&got.lines[..], &all[first..all.len().min(first + 3)]);
@@ -403,7 +428,10 @@ mod tests {
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(log.as_bytes()).unwrap();
             assert_eq!(
-                Index::default().read(&file, &v1::ReadLinesRequest::default()).unwrap().failing,
+                Index::default()
+                    .read(&opened(&file), &v1::ReadLinesRequest::default())
+                    .unwrap()
+                    .failing,
                 want,
                 "{log:.80}"
             );
@@ -431,7 +459,7 @@ mod tests {
                 for (find, want) in finds {
                     let wanted = v1::ReadLinesRequest { find: find.into(), ..Default::default() };
                     assert_eq!(
-                        Index::default().read(&file, &wanted).unwrap().found,
+                        Index::default().read(&opened(&file), &wanted).unwrap().found,
                         want,
                         "{before} {find}"
                     );
@@ -445,7 +473,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(b"##[warning]failed: a_b\n##[error]failed: a\n", 0).unwrap();
         let wanted = v1::ReadLinesRequest { find: "failed: a".into(), ..Default::default() };
-        assert_eq!(Index::default().read(&file, &wanted).unwrap().found, 2);
+        assert_eq!(Index::default().read(&opened(&file), &wanted).unwrap().found, 2);
     }
 
     #[test]
@@ -457,7 +485,7 @@ mod tests {
         );
         file.write_all_at(text.as_bytes(), 0).unwrap();
         let read = Index::default()
-            .read(&file, &v1::ReadLinesRequest { count: 9, ..Default::default() })
+            .read(&opened(&file), &v1::ReadLinesRequest { count: 9, ..Default::default() })
             .unwrap();
         assert_eq!((read.failing, read.lines[2].as_str()), (3, "error: disk full"));
     }

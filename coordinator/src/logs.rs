@@ -1,9 +1,13 @@
-//! Logs of attempts: one file per stream, `RUN/JOB/ATTEMPT-STREAM`.
+//! Live logs of attempts: one file per stream, `RUN/JOB/ATTEMPT-STREAM`.
 //!
-//! An append is acknowledged once the file has it. Files are synced when the
-//! attempt ends, as far as its result does not name the log as a blob; until then the
-//! agent has it all, and goes back to where the file ends after a crash. Once the log is
-//! safe elsewhere the files go (`kept_logs`).
+//! An append is acknowledged once it is in the file. Files are synced when the attempt ends,
+//! unless its result names the log as a blob. Until then the agent has the whole log, and resends
+//! it from the end of the file after a crash. `kept_logs` removes the files once the log is stored
+//! elsewhere.
+//!
+//! Because the agent has the whole log, the files give way when space is short: appends are
+//! acknowledged and dropped. While a file lacks dropped bytes, an empty marker file,
+//! `ATTEMPT-STREAM.truncated`, lies beside it, so that no reader takes the file for the whole log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirEntry, File, OpenOptions};
@@ -21,9 +25,21 @@ use steading_model::limits::{
 use steading_model::{JobId, RunId, Work};
 use tokio::sync::watch;
 
-/// Most bytes of all files. What goes beyond is not shown before its attempt has ended: the
-/// agent has it, and its result names it.
+use crate::disk::Disk;
+
+/// Limit on the total size of the files on a large disk, in bytes.
 const BYTES_MAX: u64 = 16 << 30;
+
+/// File extension of the marker beside a truncated stream.
+const TRUNCATED: &str = "truncated";
+
+/// Notice for readers of a running attempt whose live log is truncated.
+pub(crate) const PAUSED_NOTICE: &str = "the live log is truncated because the coordinator has no \
+     space for more; the rest becomes available when the job finishes";
+
+/// Notice for readers of a finished attempt whose log is truncated.
+pub(crate) const TRUNCATED_NOTICE: &str =
+    "the log is truncated: the rest could not be stored, or the store evicted or lost it";
 
 /// Streams of an attempt, but for the job's own: one for each step and stage.
 const STREAMS_MAX: usize = STEPS_PER_JOB_MAX + STAGES_PER_JOB_MAX;
@@ -53,6 +69,7 @@ pub(crate) struct Logs {
     /// What all files take.
     bytes: AtomicU64,
     bytes_max: u64,
+    disk: Disk,
 }
 
 /// The log of one attempt while it runs.
@@ -71,15 +88,19 @@ struct Stream {
     len: u64,
     /// Bytes were written since the last sync.
     dirty: bool,
+    /// The length of the stream on the agent, as far as its appends have shown.
+    offered: u64,
+    /// Whether the marker file exists.
+    is_truncated: bool,
 }
 
 impl Logs {
-    /// The logs under `dir`.
-    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
-        Self::bounded(dir, BYTES_MAX)
+    /// Opens the logs under `dir`, which is on `disk`.
+    pub(crate) fn open(dir: &Path, disk: Disk) -> io::Result<Self> {
+        Self::bounded(dir, disk.bound_of_logs(BYTES_MAX), disk)
     }
 
-    fn bounded(dir: &Path, bytes_max: u64) -> io::Result<Self> {
+    fn bounded(dir: &Path, bytes_max: u64, disk: Disk) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         let logs = Self {
             dir: dir.into(),
@@ -87,6 +108,7 @@ impl Logs {
             written: Mutex::default(),
             bytes: AtomicU64::new(0),
             bytes_max,
+            disk,
         };
         for run in logs.runs()? {
             logs.bytes.fetch_add(logs.bytes_of(run)?, Ordering::Relaxed);
@@ -94,12 +116,11 @@ impl Logs {
         Ok(logs)
     }
 
-    /// Appends what is new of `data`, which begins at `offset` of the stream, and
-    /// returns how far the stream goes now. An offset beyond the end changes nothing:
-    /// the answer says where to go on.
+    /// Appends the new part of `data`, which begins at `offset` of the stream, and returns the
+    /// offset at which the agent must continue. An offset beyond the end of the file writes nothing.
     ///
-    /// Bytes beyond [`STEP_LOG_BYTES_MAX`] or [`BYTES_MAX`] count as taken and are dropped,
-    /// since an agent that does not stop by itself must not be told to repeat them for ever.
+    /// Bytes that do not fit are acknowledged and dropped, so that the agent does not resend them
+    /// forever. The agent is sent back to the end of the file once there is space for the gap.
     pub(crate) fn append(
         &self,
         run: RunId,
@@ -118,24 +139,26 @@ impl Logs {
             let path = self.file(run, work, stream);
             let len = std::fs::metadata(&path).map_or(0, |meta| meta.len());
             self.written.lock().insert((run, work));
-            Stream { path, file: None, len, dirty: false }
+            let is_truncated = path.with_extension(TRUNCATED).exists();
+            Stream { path, file: None, len, dirty: false, offered: 0, is_truncated }
         });
         let end = offset.saturating_add(data.len() as u64);
-        let left = self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed));
-        let room = STEP_LOG_BYTES_MAX.saturating_sub(entry.len).min(left);
-        if offset > entry.len && room > 0 {
+        entry.offered = entry.offered.max(end);
+        let (room, gap) = (self.room_for(entry.len), offset.saturating_sub(entry.len));
+        if gap > 0 && room >= if entry.is_truncated { gap } else { 1 } {
             return Ok(entry.len);
         }
-        let wrote = entry
-            .extend(offset, data, room)
-            .map_err(|source| LogError::Io { path: entry.path.clone(), source })?;
+        let failed = |source| LogError::Io { path: self.file(run, work, stream), source };
+        let wrote = if gap > 0 { 0 } else { entry.extend(offset, data, room).map_err(failed)? };
         self.bytes.fetch_add(wrote, Ordering::Relaxed);
+        let is_truncated = entry.len < end || entry.is_truncated && entry.len < entry.offered;
+        let is_marked_anew = entry.set_truncated(is_truncated).map_err(failed)?;
         if last {
             entry.file = None;
         }
-        let taken = entry.len.max(if wrote == room { end } else { 0 });
+        let taken = entry.len.max(end);
         drop(streams);
-        if wrote > 0 || last {
+        if wrote > 0 || last || is_marked_anew {
             attempt.appended.send_modify(|count| *count += 1);
         }
         Ok(taken)
@@ -180,6 +203,11 @@ impl Logs {
         }
         streams.sort_unstable();
         Ok(streams)
+    }
+
+    /// Whether the stream's file lacks bytes that were dropped.
+    pub(crate) fn is_truncated(&self, run: RunId, work: Work, stream: u32) -> bool {
+        self.file(run, work, stream).with_extension(TRUNCATED).exists()
     }
 
     /// Changes with every append to the attempt, until it ends.
@@ -258,7 +286,9 @@ impl Logs {
         for (stream, len) in self.streams(run, work)? {
             if is_elsewhere(stream, len) {
                 let path = self.file(run, work, stream);
-                std::fs::remove_file(&path).map_err(|source| LogError::Io { path, source })?;
+                std::fs::remove_file(&path)
+                    .and_then(|()| if_there(std::fs::remove_file(path.with_extension(TRUNCATED))))
+                    .map_err(|source| LogError::Io { path, source })?;
                 self.forget_bytes(len);
             }
         }
@@ -290,6 +320,14 @@ impl Logs {
             bytes += files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>();
         }
         Ok(bytes)
+    }
+
+    /// How many bytes a stream of `len` bytes may grow now. A stream never grows larger than the
+    /// space that it leaves, so a runaway step leaves space for the logs of other jobs.
+    fn room_for(&self, len: u64) -> u64 {
+        let left = self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed));
+        let left = left.min(self.disk.spare_bytes());
+        STEP_LOG_BYTES_MAX.saturating_sub(len).min(left.saturating_sub(len) / 2)
     }
 
     fn forget_bytes(&self, gone: u64) {
@@ -344,6 +382,23 @@ impl Stream {
         self.len += new.len() as u64;
         self.dirty = true;
         Ok(new.len() as u64)
+    }
+
+    /// Creates or removes the marker file. Returns whether that changed anything.
+    fn set_truncated(&mut self, is_truncated: bool) -> io::Result<bool> {
+        if self.is_truncated == is_truncated {
+            return Ok(false);
+        }
+        let marker = self.path.with_extension(TRUNCATED);
+        if is_truncated {
+            // The stream must be listed even if all of its bytes were dropped.
+            open_for_append(&self.path)?;
+            File::create(marker)?;
+        } else {
+            if_there(std::fs::remove_file(marker))?;
+        }
+        self.is_truncated = is_truncated;
+        Ok(true)
     }
 
     fn sync(&mut self) -> io::Result<()> {

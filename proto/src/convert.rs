@@ -138,3 +138,13 @@ impl v1::Lease {
         Epoch::from_counter(self.epoch)
     }
 }
+
+impl v1::LogChunk {
+    /// The chunk's bytes, or its notice as a line of the log.
+    pub fn into_text(self) -> prost::bytes::Bytes {
+        match self.notice.is_empty() {
+            true => self.data,
+            false => format!("\n[steading] {}\n", self.notice).into(),
+        }
+    }
+}

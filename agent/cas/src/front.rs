@@ -5,16 +5,19 @@
 //! store is not synced to disk. A write is acknowledged only when it is durable in the object
 //! store. Without an object store, the local store holds the only copy and is synced.
 //!
+//! A blob that is larger than the whole local store bypasses it; see `Front::bypass_for`.
+//!
 //! The cache proxy uses the same type, with the machine's store in front of the farm. See the
 //! `upstream` module.
 
 mod copy;
 mod entries;
+mod erase;
+mod file;
 mod results;
 mod upstream;
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,6 +32,7 @@ use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
 use entries::Entries;
+pub use file::BlobFile;
 pub use upstream::Fared;
 pub(crate) use upstream::Upstream;
 
@@ -149,6 +153,29 @@ impl Front {
         }
         let _pin = self.bring(function, &[digest]).await?;
         Ok(read(self.store.clone()).await?)
+    }
+
+    /// The object store, if this blob is too large for the local store and must bypass it.
+    pub(crate) fn bypass_for(&self, digest: &Digest) -> Option<&Origin> {
+        self.origin().filter(|_| Origin::is_oversized(digest, &self.store))
+    }
+
+    /// Opens a blob. If the local store lacks the blob, it is fetched first, or read directly from
+    /// the object store if it is too large for that.
+    pub(crate) async fn open(
+        &self,
+        function: DigestFunction,
+        digest: Digest,
+    ) -> Result<Option<BlobFile>, OriginError> {
+        let open = |store: Store| off_thread(move || store.open_blob(function, &digest));
+        let Some(origin) = self.bypass_for(&digest) else {
+            return Ok(self.take(function, digest, open).await?.map(BlobFile::from));
+        };
+        if let Some(file) = open(self.store.clone()).await? {
+            return Ok(Some(file.into()));
+        }
+        let exists = Box::pin(origin.has_oversized(function, digest)).await?;
+        Ok(exists.then(|| BlobFile::in_origin(origin.clone(), function, digest)))
     }
 
     /// Brings the folders of a tree likewise, without the files in them.
@@ -349,7 +376,7 @@ impl Front {
         }
     }
 
-    /// As [`Store::open_blob`], from the origin where the store has it not. Blocks likewise.
+    /// Opens a blob of the local store or the object store. Call it only on a blocking thread.
     ///
     /// # Errors
     ///
@@ -358,13 +385,12 @@ impl Front {
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<Option<File>, OriginError> {
+    ) -> Result<Option<BlobFile>, OriginError> {
         let held = self.store.open_blob(function, digest)?;
         if held.is_some() || self.shared.is_none() {
-            return Ok(held);
+            return Ok(held.map(BlobFile::from));
         }
-        let _pin = Handle::current().block_on(self.bring(function, &[*digest]))?;
-        Ok(self.store.open_blob(function, digest)?)
+        Handle::current().block_on(self.open(function, *digest))
     }
 }
 

@@ -53,7 +53,7 @@ pub use blobs::{Blobs, FetchedTree, held_tree};
 pub use dir::{Dir, Kind, Usage, remove_tree, usage};
 pub use entry::ActionEntry;
 pub use failure::BlobsError;
-pub use front::Front;
+pub use front::{BlobFile, Front};
 pub use holes::Solid;
 pub use mounts::{detach_below, mounts_below};
 pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally};

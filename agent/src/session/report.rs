@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use steading_base::off_thread;
 use steading_cas::hash::digest_of;
-use steading_cas::{Blobs, BlobsError};
+use steading_cas::{Blobs, BlobsError, hash_reader};
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
@@ -247,7 +247,8 @@ async fn put_at_once(
     blobs.put_loose(off_thread(gather).await?).await.ok()?.pop()
 }
 
-/// The digests of these streams, by their numbers.
+/// Uploads these streams and returns their digests. A stream that cannot be uploaded is returned
+/// too: its digest tells readers that the coordinator's live copy is not the whole log.
 async fn put_logs(
     blobs: &Blobs,
     logs: &JobLogs,
@@ -262,12 +263,17 @@ async fn put_logs(
     for &stream in streams {
         let path = logs.path(stream);
         let put = patiently(Duration::MAX, may_pass, || blobs.put_file(&path));
-        match put.await {
-            Ok(digest) => {
-                digests.insert(stream, digest.to_string());
+        let digest = match put.await {
+            Ok(digest) => Some(digest),
+            Err(error) => {
+                tracing::warn!(%error, stream, "cannot store the log in the blob store");
+                let path = path.clone();
+                off_thread(move || hash_reader(DigestFunction::Blake3, &mut File::open(path)?))
+                    .await
+                    .ok()
             }
-            Err(error) => tracing::warn!(%error, stream, "cannot store the log in the blob store"),
-        }
+        };
+        digests.extend(digest.map(|digest| (stream, digest.to_string())));
     }
     digests
 }

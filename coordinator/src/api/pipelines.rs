@@ -19,6 +19,7 @@ use super::{Answer, Answers, convert, read_log, watch};
 use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
 use crate::blocking::blocking;
+use crate::deletion::Deleter;
 use crate::disk::Disk;
 use crate::events::event_of;
 use crate::forward::HOP;
@@ -54,6 +55,7 @@ pub(crate) struct PipelinesService {
     pub(crate) documents: Arc<Documents>,
     pub(crate) logs: Arc<Logs>,
     pub(crate) lines: Lines,
+    pub(crate) deleter: Deleter,
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) waits: Waits,
@@ -160,6 +162,16 @@ impl Pipelines for PipelinesService {
         };
         self.replica.propose(proposal).await?;
         Ok(Response::new(v1::CancelRunResponse {}))
+    }
+
+    async fn delete_run(
+        &self,
+        request: Request<v1::DeleteRunRequest>,
+    ) -> Answer<v1::DeleteRunResponse> {
+        let caller = auth::caller(&request)?;
+        let run = RunId::from_counter(request.get_ref().run_id);
+        Box::pin(self.deleter.delete(&caller, run)).await?;
+        Ok(Response::new(v1::DeleteRunResponse {}))
     }
 
     async fn explain_job(
@@ -312,7 +324,7 @@ impl Pipelines for PipelinesService {
                 .earlier_attempts(work.job)
                 .any(|(number, it)| number == u64::from(work.attempt) && it.has_succeeded()),
             result: self.lines.result(&state, row.id, work).await?,
-            streams: streams.into_iter().map(|(stream, (len, _))| (stream, len)).collect(),
+            streams: streams.into_iter().map(|(stream, it)| (stream, it.len)).collect(),
         }))
     }
 
@@ -330,8 +342,15 @@ impl Pipelines for PipelinesService {
         let caller = auth::caller(&request)?;
         let run = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
-        access::run(&state, &caller, run, Right::Read)?;
-        Ok(Response::new(convert::artifacts(&state, run)))
+        let row = access::run(&state, &caller, run, Right::Read)?.0.clone();
+        let mut listed = convert::artifacts(&state, run);
+        if !listed.artifacts.is_empty() {
+            let front = self.documents.front().clone();
+            let evicted = move || crate::needed::evicted_artifacts(&front, &state, &row);
+            listed.evicted = blocking(evicted).await?;
+            listed.artifacts.retain(|it| !listed.evicted.contains(&it.name));
+        }
+        Ok(Response::new(listed))
     }
 }
 

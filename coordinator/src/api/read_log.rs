@@ -1,6 +1,6 @@
 //! `ReadLog`: the bytes of an attempt's log streams, while it runs and after.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::blocking::blocking;
 use crate::intake::documents::{DocumentError, ProjectDocuments};
 use crate::kept_logs::{self, Index};
 use crate::leadership::Term;
-use crate::logs::Logs;
+use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
 use crate::replica::Replica;
 
 /// Bytes of one message.
@@ -56,6 +56,8 @@ pub(super) struct LogReader {
     kept: Option<Option<Index>>,
     /// It was said that nothing of the attempt is left.
     told: bool,
+    /// The streams of the running attempt that were reported as truncated.
+    paused: BTreeSet<u32>,
     /// Why the attempt's result cannot be had.
     no_result: Option<DocumentError>,
     follow: bool,
@@ -103,6 +105,7 @@ impl LogReader {
             offsets: request.offsets.into_iter().collect(),
             kept: None,
             told: false,
+            paused: BTreeSet::new(),
             no_result: None,
             follow: request.follow,
         })
@@ -140,6 +143,8 @@ impl LogReader {
             let appended = (live && self.follow).then(|| self.source.logs.follow(work));
             let blobs = self.log_blobs(&state, work, live).await?;
             let had_some = blobs.values().any(|blob| blob.size > 0);
+            // Before the read, because the markers are removed together with the files.
+            let truncated = self.truncated(work, &blobs).await?;
             let before = self.offsets.clone();
             if !self.send_new(sender, work, blobs.clone()).await? {
                 return Ok(());
@@ -151,7 +156,7 @@ impl LogReader {
                 self.kept = None;
                 continue;
             }
-            let is_lost = self.offsets.is_empty() && !self.told;
+            let is_lost = self.offsets.is_empty() && !self.told && truncated.is_empty();
             // A store that is away has lost nothing.
             let is_away = |error: &mut DocumentError| matches!(error, DocumentError::Store(_));
             if let Some(away) = self.no_result.take_if(is_away).filter(|_| is_lost) {
@@ -172,12 +177,7 @@ impl LogReader {
             if is_lost && !why.is_empty() && !self.tell(sender, JOB_LOG_STREAM, why).await {
                 return Ok(());
             }
-            // The store gives each step's up by itself.
-            let sent = |stream: &u32| self.offsets.get(stream).copied().unwrap_or(0);
-            let steps = blobs.iter().filter(|(stream, _)| !self.told && **stream != JOB_LOG_STREAM);
-            let short = steps.filter(|(stream, blob)| sent(stream) < blob.size);
-            for stream in Vec::from_iter(short.map(|(stream, _)| *stream)) {
-                let why = "a step's log is no longer available: the store evicted or lost it";
+            for (stream, why) in self.incomplete(&blobs, truncated, live) {
                 if !self.tell(sender, stream, why).await {
                     return Ok(());
                 }
@@ -192,6 +192,7 @@ impl LogReader {
                 self.attempt = Some(attempt + 1);
                 self.offsets.clear();
                 (self.kept, self.told) = (None, false);
+                self.paused.clear();
                 continue;
             }
             if !self.changed(appended).await {
@@ -239,12 +240,60 @@ impl LogReader {
         Ok(logs)
     }
 
-    /// Says that there is nothing to read, and why: of a step, or in the job's own stream of all. False: the client is gone.
+    /// The streams whose end was dropped for lack of space.
+    async fn truncated(
+        &self,
+        work: Work,
+        blobs: &BTreeMap<u32, Digest>,
+    ) -> Result<BTreeSet<u32>, Status> {
+        let (Source { logs, run, .. }, blobs) = (self.source.clone(), blobs.clone());
+        let index = self.kept.clone().flatten();
+        blocking(move || {
+            let files = logs.streams(run, work).map_err(internal)?;
+            let streams = files.into_iter().map(|(stream, _)| stream).chain(blobs.keys().copied());
+            let is_truncated = |stream: &u32| {
+                let blob = blobs.get(stream);
+                kept_logs::is_truncated(&logs, (run, work, *stream), blob, index.as_ref())
+            };
+            Ok(streams.filter(is_truncated).collect())
+        })
+        .await?
+    }
+
+    /// The streams that were not sent whole and have had no notice yet, each with its notice.
+    fn incomplete(
+        &mut self,
+        blobs: &BTreeMap<u32, Digest>,
+        truncated: BTreeSet<u32>,
+        live: bool,
+    ) -> BTreeMap<u32, &'static str> {
+        if live {
+            let new = truncated.into_iter().filter(|stream| self.paused.insert(*stream));
+            return new.map(|stream| (stream, PAUSED_NOTICE)).collect();
+        }
+        if self.told {
+            return BTreeMap::new();
+        }
+        let short = blobs.iter().filter_map(|(stream, blob)| {
+            let why = match self.offsets.get(stream).copied().unwrap_or(0) {
+                sent if sent >= blob.size => return None,
+                // This notice in the job's own stream would apply to all streams.
+                0 if *stream == JOB_LOG_STREAM => return None,
+                0 => "a step's log is no longer available: the store evicted or lost it",
+                _ => TRUNCATED_NOTICE,
+            };
+            Some((*stream, why))
+        });
+        short.chain(truncated.into_iter().map(|stream| (stream, TRUNCATED_NOTICE))).collect()
+    }
+
+    /// Sends a notice that a step's log is incomplete; in the job's own stream, the notice applies
+    /// to all streams. Returns false if the client is gone.
     async fn tell(&mut self, sender: &Sender<v1::LogChunk>, stream: u32, why: &str) -> bool {
         let attempt = self.attempt.unwrap_or_default();
-        self.told = true;
+        self.told |= why != PAUSED_NOTICE;
         let notice = format!("attempt {attempt}: {why}");
-        let lost = ![NOTHING_KEPT, CANCELLED].contains(&why);
+        let lost = ![NOTHING_KEPT, CANCELLED, PAUSED_NOTICE].contains(&why);
         sender
             .send(Ok(v1::LogChunk { stream, attempt, notice, lost, ..Default::default() }))
             .await

@@ -6,7 +6,7 @@ const WORK: Work = Work { job: JobId::from_counter(2), attempt: 1 };
 #[test]
 fn an_append_is_taken_as_far_as_it_is_new() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     // (offset, data) -> acknowledged
     for (offset, data, want) in
         [(0, "hello ", 6), (0, "hello w", 7), (3, "lo", 7), (9, "beyond", 7), (7, "orld", 11)]
@@ -22,9 +22,9 @@ fn an_append_is_taken_as_far_as_it_is_new() {
 #[test]
 fn after_a_restart_the_stream_goes_on_where_the_file_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     logs.append(RUN, WORK, 3, 0, b"abc", false).unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     assert_eq!(logs.append(RUN, WORK, 3, 5, b"f", false).unwrap(), 3);
     assert_eq!(logs.append(RUN, WORK, 3, 2, b"cdef", true).unwrap(), 6);
     assert_eq!(logs.read(RUN, WORK, 3, 0, 100).unwrap(), b"abcdef");
@@ -34,7 +34,7 @@ fn after_a_restart_the_stream_goes_on_where_the_file_ends() {
 #[test]
 fn a_follower_hears_of_appends_and_of_the_end() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     let mut follower = logs.follow(WORK);
     logs.append(RUN, WORK, 0, 0, b"a", false).unwrap();
     assert!(follower.has_changed().unwrap());
@@ -47,7 +47,7 @@ fn a_follower_hears_of_appends_and_of_the_end() {
 #[test]
 fn only_a_steps_number_names_a_stream() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     for (stream, good) in
         [(0, true), (3_000, true), (3_001, false), (JOB_LOG_STREAM, true), (u32::MAX, false)]
     {
@@ -59,7 +59,7 @@ fn only_a_steps_number_names_a_stream() {
 #[test]
 fn who_looks_after_logs_is_told_which_there_are() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     let next = Work { attempt: 2, ..WORK };
     for work in [WORK, next] {
         logs.append(RUN, work, 0, 0, b"x", false).unwrap();
@@ -67,7 +67,7 @@ fn who_looks_after_logs_is_told_which_there_are() {
     assert_eq!(logs.take_written(), [(RUN, WORK), (RUN, next)].into());
     assert_eq!(logs.take_written(), [].into());
     logs.remove(RUN, WORK, |stream, len| (stream, len) == (0, 1)).unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     assert_eq!(logs.attempts().unwrap(), [(RUN, next)].into());
     logs.remove(RUN, next, |_, len| len > 1).unwrap();
     assert_eq!(logs.streams(RUN, next).unwrap(), [(0, 1)], "it is nowhere else");
@@ -76,30 +76,37 @@ fn who_looks_after_logs_is_told_which_there_are() {
 }
 
 #[test]
-fn all_logs_together_are_bounded_and_go_on_when_there_is_room() {
+fn a_runaway_stream_is_truncated_leaves_space_for_others_and_catches_up() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::bounded(dir.path(), 6).unwrap();
+    let open = |bytes_max| Logs::bounded(dir.path(), bytes_max, Disk::unwatched()).unwrap();
     let append = |logs: &Logs, stream, offset, data: &str| {
         logs.append(RUN, WORK, stream, offset, data.as_bytes(), false).unwrap()
     };
+    let logs = open(8);
+    // Dropped bytes are acknowledged, so that the agent does not resend them forever.
+    assert_eq!(append(&logs, 0, 0, "runaway"), 7);
+    assert_eq!(append(&logs, 0, 7, " step"), 12);
     assert!(!logs.is_crowded());
-    assert_eq!(append(&logs, 0, 0, "four"), 4);
+    assert_eq!(append(&logs, 1, 0, "ok"), 2);
     assert!(logs.is_crowded());
-    // Taken as a whole, so that nobody sends it for ever.
-    assert_eq!(append(&logs, 1, 0, "five5"), 5);
-    assert_eq!(append(&logs, 1, 5, "more"), 9);
     assert_eq!(logs.streams(RUN, WORK).unwrap(), [(0, 4), (1, 2)]);
-    let logs = Logs::bounded(dir.path(), 6).unwrap();
-    assert_eq!(append(&logs, 0, 4, "x"), 5);
-    logs.remove(RUN, WORK, |stream, _| stream == 0).unwrap();
-    assert_eq!(append(&logs, 1, 9, "!"), 2);
-    assert_eq!(append(&logs, 1, 2, "ve5!"), 6);
+    assert_eq!([0, 1].map(|stream| logs.is_truncated(RUN, WORK, stream)), [true, false]);
+
+    // There is space again, but too little for the gap.
+    assert_eq!(append(&open(16), 0, 12, "!"), 13);
+    let logs = open(64);
+    assert_eq!(append(&logs, 0, 13, "!"), 4);
+    assert_eq!(append(&logs, 0, 4, "way"), 7);
+    assert!(logs.is_truncated(RUN, WORK, 0));
+    assert_eq!(append(&logs, 0, 7, " step!!"), 14);
+    assert!(!logs.is_truncated(RUN, WORK, 0));
+    assert_eq!(logs.read(RUN, WORK, 0, 0, 100).unwrap(), b"runaway step!!");
 }
 
 #[test]
 fn the_logs_of_a_retired_run_go_with_it() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = Logs::open(dir.path()).unwrap();
+    let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     logs.append(RUN, WORK, 0, 0, b"x", false).unwrap();
     assert_eq!(logs.runs().unwrap(), [RUN]);
     logs.remove_run(RUN).unwrap();

@@ -19,6 +19,7 @@ use crate::claims::Claims;
 use crate::collector::Collector;
 use crate::config::{Config, ObjectStore};
 use crate::cost::CostsService;
+use crate::deletion::Deleter;
 use crate::discovery::{self, WayIn};
 use crate::disk::Disk;
 use crate::events::Events;
@@ -84,6 +85,10 @@ pub(super) struct Opened {
 }
 
 impl Parts {
+    pub(super) fn deleter(&self) -> Deleter {
+        Deleter { collector: self.collector.clone(), logs: Arc::clone(&self.logs) }
+    }
+
     /// Lets blobs go that nobody needs, where this store is the only one that has them. Not
     /// before the state can tell.
     pub(super) async fn bound_store(&self, bytes_max: u64) -> anyhow::Result<()> {
@@ -127,8 +132,9 @@ pub(super) fn open(
     let sealer =
         Sealer::open(&dir.join("seal.key")).context("cannot load the secrets encryption key")?;
     let backups = Hourly::new(config, sealer.key())?;
-    let logs =
-        Arc::new(Logs::open(&dir.join("logs")).context("cannot open the job log directory")?);
+    let logs = Arc::new(
+        Logs::open(&dir.join("logs"), disk.clone()).context("cannot open the job log directory")?,
+    );
     let of_its_kind = if config.alone.is_some() { Options::embedded } else { Options::server };
     let options = Options {
         segment_bytes: config.segment_bytes,

@@ -70,6 +70,40 @@ async fn the_end_of_a_log_is_read_though_another_attempt_follows() {
 }
 
 #[tokio::test]
+async fn deleted_run_loses_the_log_of_its_lost_attempt() {
+    for shares in [false, true] {
+        let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let is_stored = || {
+            let mut grep = std::process::Command::new("grep");
+            let found = grep.args(["-rl", "hunter22"]).args([dir.path(), origin.path()]).output();
+            !found.unwrap().stdout.is_empty()
+        };
+        let farm = start(dir.path(), shares.then_some(origin.path())).await;
+        let mut agent = Agent::join(&farm, "a").await;
+        let run_id = farm.submit("r1", ONE).await;
+        let offer = agent.offer().await;
+        let lost = agent.accept(&offer).await;
+        append(&mut agent, &[(lost, 0, "hunter22")]).await;
+        let mut agent = Agent::join(&farm, "a").await;
+        let offer = agent.offer().await;
+        let lease = agent.accept(&offer).await;
+        if shares {
+            gone(dir.path(), lost).await;
+        }
+        let request = || v1::DeleteRunRequest { run_id };
+        let refusal = farm.pipelines().delete_run(request()).await.unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::FailedPrecondition, "the run is in progress");
+        complete(&farm, &mut agent, lease, Success, "").await;
+        assert!(is_stored());
+
+        farm.pipelines().delete_run(request()).await.unwrap();
+
+        assert!(!is_stored(), "with an object store: {shares}");
+        farm.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn a_log_whose_blob_is_nowhere_keeps_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let farm = start(dir.path(), None).await;
@@ -180,4 +214,28 @@ async fn read(farm: &Farm, lease: v1::Lease) -> String {
         text += &chunk.notice;
     }
     text
+}
+
+#[tokio::test]
+async fn a_log_whose_upload_failed_is_reported_as_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let farm = start(dir.path(), None).await;
+    let mut agent = Agent::join(&farm, "a").await;
+    let run_id = farm.submit("r1", ONE).await;
+    let offer = agent.offer().await;
+    let lease = agent.accept(&offer).await;
+    append(&mut agent, &[(lease, 0, "head\n")]).await;
+    let whole = digest_of(DigestFunction::Blake3, b"head\ntail\n");
+    let result = serde_json::json!({"logs": {"0": whole.to_string()}}).to_string();
+    let result = farm.coordinator.store().put(DigestFunction::Blake3, result.as_bytes()).unwrap();
+    agent.complete(lease, result.to_string()).await.unwrap();
+
+    let log = read(&farm, lease).await;
+    assert!(log.starts_with("head\nattempt 1: the log is truncated"), "{log}");
+    let attempt = Some(v1::GetAttemptRequest { run_id, job_id: lease.job_id, attempt: 1 });
+    let request = v1::ReadLinesRequest { attempt, count: 9, ..Default::default() };
+    let lines = farm.pipelines().read_lines(request).await.unwrap().into_inner();
+    assert_eq!(lines.lines, ["head"]);
+    assert!(lines.notice.starts_with("the log is truncated"), "{lines:?}");
+    farm.stop().await;
 }

@@ -1,5 +1,7 @@
 //! `stead coordinator`, `stead agent` and `stead submit` as processes of their own.
 
+mod capacity;
+
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// What could not be done, and to which file or folder.
@@ -35,12 +35,31 @@ pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Reads UTF-8 text that a user wrote. Drops the byte order mark that Windows tools put first.
+///
+/// # Errors
+///
+/// Reading fails, or the text is not UTF-8.
+pub fn read_text(from: impl io::Read) -> io::Result<String> {
+    let text = io::read_to_string(from)?;
+    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+}
+
+/// Reads a file with [`read_text`].
+///
+/// # Errors
+///
+/// The file cannot be read, or is not UTF-8.
+pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
+    read_text(File::open(path)?)
+}
+
 /// Reads up to `buffer.len()` bytes at `offset`; fewer only at the end.
 ///
 /// # Errors
 ///
 /// What the file system says.
-pub fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+pub fn read_at(file: &impl FileExt, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {
         match file.read_at(&mut buffer[filled..], offset + filled as u64) {

@@ -226,7 +226,7 @@ impl Source {
                 let file = Arc::clone(file);
                 off_thread(move || {
                     let mut data = vec![0; CHUNK_BYTES];
-                    let count = read_at(&file, &mut data, offset).map_err(BlobsError::Read)?;
+                    let count = read_at(&*file, &mut data, offset).map_err(BlobsError::Read)?;
                     data.truncate(count);
                     Ok(data)
                 })

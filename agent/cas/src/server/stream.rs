@@ -1,9 +1,9 @@
 //! The `ByteStream` service: blobs of any size, in pieces.
 
-use std::fs::File;
 use std::io::{self, Write as _};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::{off_thread, read_at};
 use steading_model::{Digest, DigestFunction};
@@ -12,6 +12,7 @@ use steading_proto::bytestream::{
     QueryWriteStatusRequest, QueryWriteStatusResponse, ReadRequest, ReadResponse, WriteRequest,
     WriteResponse,
 };
+use tokio::sync::Semaphore;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -20,7 +21,9 @@ use super::name::Resource;
 use super::not_found;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
 use crate::budget::room_for;
+use crate::front::BlobFile;
 use crate::hash::Hasher;
+use crate::origin::Origin;
 use crate::store::{BlobWriter, Store, StoreError};
 
 /// Bytes of one message of a read.
@@ -28,6 +31,13 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// How hard zstd tries: streams are bound by the network or the disk, not by it.
 const ZSTD_LEVEL: i32 = 1;
+
+/// Size limit of an upload that bypasses the local store, in bytes. The largest log of a step fits,
+/// however small the coordinator's disk is.
+const BYPASS_BYTES_MAX: u64 = 2 * steading_model::limits::STEP_LOG_BYTES_MAX;
+
+/// Limit on concurrent uploads that bypass the local store. Each buffers up to 40 MiB.
+const BYPASSES_MAX: usize = 4;
 
 /// Where an upload lies while its call waits for the next message.
 struct Shelf {
@@ -59,11 +69,17 @@ pub struct ByteStreamService {
     partial: PartialUploads,
     /// A client may know that its connection broke, and be back, long before that is seen here.
     shelves: Arc<Mutex<Shelves>>,
+    bypasses: Arc<Semaphore>,
 }
 
 impl ByteStreamService {
     pub(super) fn new(guarded: Guarded) -> Self {
-        Self { guarded, partial: PartialUploads::new(PARTIAL_UPLOAD_TIME), shelves: Arc::default() }
+        Self {
+            guarded,
+            partial: PartialUploads::new(PARTIAL_UPLOAD_TIME),
+            shelves: Arc::default(),
+            bypasses: Arc::new(Semaphore::new(BYPASSES_MAX)),
+        }
     }
 
     fn new_shelf(&self, key: &str) -> Arc<Shelf> {
@@ -118,8 +134,7 @@ impl ByteStream for ByteStreamService {
             let message = (!data.is_empty()).then_some(Ok(ReadResponse { data }));
             return Ok(Response::new(Box::pin(tokio_stream::iter(message))));
         }
-        let open = |store: Store| off_thread(move || store.open_blob(function, &digest));
-        let (store, file) = (front.store().clone(), front.take(function, digest, open).await?);
+        let (store, file) = (front.store().clone(), front.open(function, digest).await?);
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
         let encoder = || zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL);
@@ -159,6 +174,15 @@ impl ByteStream for ByteStreamService {
         if opened.hold(resource.function, resource.digest).await? {
             // Somebody else was faster: there is no need to go on.
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
+            return Ok(Response::new(WriteResponse { committed_size }));
+        }
+        if let Some(origin) = opened.first.bypass_for(&resource.digest)
+            && resource.digest.size <= BYPASS_BYTES_MAX
+            && !resource.zstd
+            && opened.others.is_empty()
+        {
+            Box::pin(self.write_to_origin(origin, &resource, first, messages)).await?;
+            let committed_size = resource.digest.size as i64;
             return Ok(Response::new(WriteResponse { committed_size }));
         }
         let (store, key) = (opened.first.store().clone(), upload_key(&opened, &name));
@@ -231,6 +255,34 @@ impl ByteStream for ByteStreamService {
 }
 
 impl ByteStreamService {
+    /// Streams an upload to the object store without a local copy. It cannot be resumed.
+    async fn write_to_origin(
+        &self,
+        origin: &Origin,
+        resource: &Resource,
+        first: WriteRequest,
+        messages: Streaming<WriteRequest>,
+    ) -> Result<(), Status> {
+        let _turn = self.bypasses.acquire().await;
+        let start = (Some(first), Some(messages), 0);
+        let pieces =
+            futures_util::stream::try_unfold(start, |(first, messages, received)| async move {
+                let Some(mut messages): Option<Streaming<_>> = messages else { return Ok(None) };
+                let message: WriteRequest = match first {
+                    Some(first) => first,
+                    None => (messages.message().await?)
+                        .ok_or_else(|| Status::aborted("the upload ended early; start it again"))?,
+                };
+                if u64::try_from(message.write_offset) != Ok(received) {
+                    return Err(wrong_offset(message.write_offset, received));
+                }
+                let received = received + message.data.len() as u64;
+                let messages = (!message.finish_write).then_some(messages);
+                Ok(Some((Bytes::from(message.data), (None, messages, received))))
+            });
+        origin.put_pieces(resource.function, resource.digest, pieces).await
+    }
+
     async fn start(
         &self,
         store: Store,
@@ -307,7 +359,7 @@ impl Span {
 
 struct Reading {
     store: Store,
-    file: File,
+    file: BlobFile,
     function: DigestFunction,
     digest: Digest,
     offset: u64,
@@ -334,7 +386,11 @@ impl Reading {
         }
         let done = count < want || self.offset >= self.until;
         if done && self.hasher.take().is_some_and(|hasher| hasher.finish() != self.digest) {
-            self.store.discard(self.function, &self.digest, &self.file);
+            let Some(file) = self.file.local() else {
+                let digest = self.digest;
+                return Err(Status::data_loss(format!("blob `{digest}` is corrupt")));
+            };
+            self.store.discard(self.function, &self.digest, file);
             return Err(Status::data_loss(format!(
                 "blob `{}` was corrupt and has been removed",
                 self.digest

@@ -210,9 +210,10 @@ impl Visitor<'_> {
                         (shown(text))
                     }
                 }
-                @if log.total == 0 { p.quiet { @if step.sign == Sign::Runs { "No output yet." } @else { "This step produced no output, or its log is no longer available." } } }
+                @if log.total == 0 && log.notice.is_empty() { p.quiet { @if step.sign == Sign::Runs { "No output yet." } @else { "This step produced no output, or its log is no longer available." } } }
                 @if (1..=log.total).contains(&next) { p { a href={ (here) "&from=" (next) } { "Later lines" } } }
             }
+            @if !log.notice.is_empty() { p.note.error { "Warning: " (log.notice) } }
             span #end {}
         })
     }
@@ -237,7 +238,7 @@ impl Visitor<'_> {
         })
     }
 
-    /// All bytes of one step, as they come.
+    /// Streams the log of one step as plain text. A truncated log ends with a notice.
     pub(super) async fn raw(
         &self,
         of: v1::GetAttemptRequest,
@@ -263,7 +264,7 @@ impl Visitor<'_> {
             .into_inner();
         let frames = chunks
             .try_filter(move |it| future::ready(it.stream == stream))
-            .map_ok(|it| Frame::data(it.data));
+            .map_ok(|it| Frame::data(it.into_text()));
         Ok(with_body(
             StatusCode::OK,
             "text/plain; charset=utf-8",

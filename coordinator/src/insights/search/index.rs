@@ -99,7 +99,7 @@ impl Filters {
 
 /// Calls `each` with whole lines, a MiB at most, until it says false.
 pub(super) fn in_pieces(
-    file: &File,
+    file: &impl std::os::unix::fs::FileExt,
     (mut offset, len): (u64, u64),
     mut each: impl FnMut(&[u8]) -> bool,
 ) -> io::Result<()> {

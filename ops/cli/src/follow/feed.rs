@@ -124,10 +124,13 @@ pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<
     let read = read_log(coordinators, of, &mut place, chunks);
     // It owns the receiver, whose end is the end of what reads.
     let pass = async move {
-        while let Some(chunk) = received.recv().await {
-            // The end of the job says more.
+        while let Some(mut chunk) = received.recv().await {
             if !chunk.notice.is_empty() {
-                continue;
+                // If there is no log at all, the job's conclusion explains more than the notice.
+                if chunk.stream == JOB_LOG_STREAM && !chunk.lost {
+                    continue;
+                }
+                chunk.data = chunk.clone().into_text();
             }
             if to.send(Input::Log { job, chunk }).await.is_err() {
                 break;

@@ -43,7 +43,7 @@ pub(super) async fn last_lines(
     let mut whole = from == 0;
     let collect = async {
         while let Some(chunk) = received.recv().await {
-            bytes.extend_from_slice(&chunk.data);
+            bytes.extend_from_slice(&if chunk.lost { chunk.into_text() } else { chunk.data });
             // Steps of an action may clean up behind the one that failed.
             if let Some(len) =
                 step.failed_at.map(|end| (end - from) as usize).filter(|len| *len <= bytes.len())
