@@ -5,13 +5,15 @@
 //!
 //! Without an object store, the coordinator's local store has the only copy. Eviction then keeps
 //! the blobs of runs in progress. It also keeps the logs and artifacts of the newest finished runs,
-//! up to half of the store, because logs and artifacts cannot be re-created. Other blobs are
+//! up to half of the store, because logs and artifacts cannot be re-created. Projects share that
+//! half equally, and a share that a project does not use goes to the others. Other blobs are
 //! evicted least recently used first.
 //!
 //! Blobs are not pinned as they arrive. Instead, the list is computed just before each eviction.
 //! Evictions are rare, and a freshly computed list is exact.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet};
 use std::sync::{Arc, Weak};
 
 use steading_cas::tree::TreeError;
@@ -25,7 +27,7 @@ use crate::replica::Replica;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
-/// Ended runs that an eviction looks into: a put waits for it.
+/// Limit on the finished runs that an eviction examines, because an upload waits for the eviction.
 const ENDED_RUNS_MAX: usize = 1_000;
 
 /// Lists them; none while the state may not be all there, or something cannot be read that
@@ -65,40 +67,99 @@ pub(crate) fn in_own_store(
     list().inspect_err(unknown).ok()
 }
 
-/// All but the sources of the newest ones that fit into `room`, bytes of the disk: the logs of all before any artifact. Blocks.
+/// Lists the logs and artifacts of finished runs that fit into `room` bytes of the disk. Blocks.
+///
+/// The next item always goes to the project that has the fewest bytes once it gets its item. A
+/// project therefore loses nothing to another project while it stays within an equal share.
 fn by_ended_runs(
     documents: &Arc<Documents>,
     state: &State,
     mut room: u64,
 ) -> anyhow::Result<Vec<(Space, DigestFunction, Digest)>> {
-    let (open, mut named) =
-        (BTreeSet::from_iter(state.open_runs().map(|it| it.id)), HashSet::new());
-    let ended =
-        || state.runs_newest_first().filter(|it| !open.contains(&it.id)).take(ENDED_RUNS_MAX);
-    let told = ended().map(|run| {
+    let projects = ended_runs_by_project(state);
+    let mut items = Vec::from_iter(projects.iter().map(|runs| items_of(documents, state, runs)));
+    let bytes = |blobs: &[(Space, Digest)]| -> u64 {
+        blobs.iter().map(|(_, it)| Store::bytes_for(it.size)).fold(0, u64::saturating_add)
+    };
+    let (mut named, mut used) = (HashSet::new(), vec![0_u64; projects.len()]);
+    let (mut next, mut due) = (BinaryHeap::new(), Vec::from_iter(0..projects.len()));
+    loop {
+        for project in due.drain(..) {
+            if let Some(mut blobs) = items[project].next().transpose()? {
+                blobs.retain(|it| !named.contains(it));
+                next.push(Reverse((used[project].saturating_add(bytes(&blobs)), project, blobs)));
+            }
+        }
+        let Some(Reverse((_, project, mut blobs))) = next.pop() else { break };
+        // Projects of early releases share one space.
+        blobs.retain(|it| !named.contains(it));
+        if let Some(left) = room.checked_sub(bytes(&blobs)) {
+            used[project] += room - left;
+            room = left;
+            named.extend(blobs);
+        }
+        due.push(project);
+    }
+    Ok(named.into_iter().map(|(space, digest)| (space, FUNCTION, digest)).collect())
+}
+
+/// The newest finished runs of each project, newest first. Projects share [`ENDED_RUNS_MAX`] equally.
+fn ended_runs_by_project(state: &State) -> Vec<Vec<&Run>> {
+    let open = BTreeSet::from_iter(state.open_runs().map(|it| it.id));
+    let mut projects: BTreeMap<_, Vec<&Run>> = BTreeMap::new();
+    for run in state.runs_newest_first().filter(|it| !open.contains(&it.id)) {
+        projects.entry(&run.definition.request.project).or_default().push(run);
+    }
+    let mut projects = Vec::from_iter(projects.into_values());
+    projects.sort_by_key(Vec::len);
+    let (mut left, count) = (ENDED_RUNS_MAX, projects.len());
+    for (done, runs) in projects.iter_mut().enumerate() {
+        runs.truncate(left.div_ceil(count - done));
+        left -= runs.len();
+    }
+    projects
+}
+
+/// The stored blobs of a project's runs, in the order in which they are protected: one item for
+/// the logs and results of each run, then one item for each artifact. Iterating blocks.
+fn items_of<'a>(
+    documents: &'a Arc<Documents>,
+    state: &'a State,
+    runs: &'a [&'a Run],
+) -> impl Iterator<Item = anyhow::Result<Vec<(Space, Digest)>>> + 'a {
+    let logs = runs.iter().map(move |run| {
         let mut roots = by_run(&documents.of(run.definition.space()).lent(), state, run)?;
         roots.retain(|root| matches!(root, Root::Blob(_)));
         anyhow::Ok((run.definition.space(), roots))
     });
-    let artifacts = ended().flat_map(|run| {
-        state
-            .artifacts_of(run.id)
-            .map(|(_, it)| Ok((run.definition.space(), vec![Root::Tree(it.root)])))
+    let artifacts = runs.iter().flat_map(move |run| {
+        let space = run.definition.space();
+        state.artifacts_of(run.id).map(move |(_, it)| Ok((space, vec![Root::Tree(it.root)])))
     });
-    for next in told.chain(artifacts) {
-        let (space, roots) = next?;
+    logs.chain(artifacts).map(move |item| {
+        let (space, roots) = item?;
         let front = documents.front().of(space).lent();
-        let mut blobs = below(&front, BTreeSet::from_iter(roots))?;
-        blobs.retain(|it| {
-            !named.contains(&(space, FUNCTION, *it)) && !front.store().is_absent(FUNCTION, it)
-        });
-        let take = |left: u64, it: &Digest| left.checked_sub(Store::bytes_for(it.size));
-        if let Some(left) = blobs.iter().try_fold(room, take) {
-            named.extend(blobs.into_iter().map(|it| (space, FUNCTION, it)));
-            room = left;
-        }
+        let blobs = below(&front, BTreeSet::from_iter(roots))?.into_iter();
+        let stored = blobs.filter(|it| !front.store().is_absent(FUNCTION, it));
+        Ok(stored.map(|it| (space, it)).collect())
+    })
+}
+
+/// The names of the run's artifacts that have lost a blob to eviction. Only a store without an
+/// object store evicts artifacts, and only after their run has finished. Blocks.
+pub(crate) fn evicted_artifacts(front: &Front, state: &State, run: &Run) -> Vec<String> {
+    if front.origin().is_some() || state.open_runs().any(|open| open.id == run.id) {
+        return Vec::new();
     }
-    Ok(named.into_iter().collect())
+    let front = front.of(run.definition.space()).lent();
+    // If the disk fails, the download reports the error.
+    let is_evicted = |root: &Digest| {
+        let blobs = front.tree_blobs(FUNCTION, root);
+        blobs.is_ok_and(|blobs| !front.store().missing(FUNCTION, &blobs).is_empty())
+    };
+    let artifacts =
+        state.artifacts_of(run.id).filter(|(_, it)| it.files > 0 && is_evicted(&it.root));
+    artifacts.map(|(name, _)| name.to_owned()).collect()
 }
 
 /// Their files and provenance, and the sources on which they are promoted. Blocks.

@@ -206,7 +206,7 @@ impl Agents for Coordinator {
         _: Request<v1::ListRunArtifactsRequest>,
     ) -> Reply<v1::ListArtifactsResponse> {
         let artifacts = self.known.lock().unwrap().artifacts.clone();
-        Ok(Response::new(v1::ListArtifactsResponse { artifacts }))
+        Ok(Response::new(v1::ListArtifactsResponse { artifacts, evicted: Vec::new() }))
     }
 
     type AppendLogStream = Pin<Box<dyn Stream<Item = Result<v1::LogAck, Status>> + Send>>;

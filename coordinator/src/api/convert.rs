@@ -160,7 +160,7 @@ pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse 
         files: artifact.files,
         bytes: artifact.bytes,
     });
-    v1::ListArtifactsResponse { artifacts: artifacts.collect() }
+    v1::ListArtifactsResponse { artifacts: artifacts.collect(), evicted: Vec::new() }
 }
 
 /// Refuses what has more than `max` bytes.

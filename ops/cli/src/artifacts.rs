@@ -42,7 +42,12 @@ pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
         // It says what to do where there is none.
         reach.run(id).await?;
         let mut rows = vec![row(["NAME", "FILES", "SIZE"])];
-        for it in list_artifacts(&reach.coordinators, id).await? {
+        let v1::ListArtifactsResponse { artifacts, evicted } =
+            list_artifacts(&reach.coordinators, id).await?;
+        for name in &evicted {
+            out::tell(format!("note: {}\n", was_evicted(name)));
+        }
+        for it in artifacts {
             if args.json {
                 let (at, name) = (&reach.arguments, quoted(&it.name));
                 let next = [format!("stead artifacts get{at} {id} --dir artifacts -- {name}")];
@@ -125,7 +130,15 @@ pub(crate) async fn fetch(
     let apart = coordinators.downloads();
     let blobs = &apart.as_ref().unwrap_or(blobs).of(Space::from_number(run.project_number));
     let run = RunId::from_counter(run.run_id);
-    let all = list_artifacts(coordinators, run).await?;
+    let v1::ListArtifactsResponse { artifacts: all, evicted } =
+        list_artifacts(coordinators, run).await?;
+    if let Some(gone) = evicted.iter().find(|it| name.is_none_or(|name| name == *it)) {
+        let hint = match name.is_none() && !all.is_empty() {
+            true => "download the remaining artifacts by name, or run the workflow again",
+            false => "run the workflow again",
+        };
+        return Err(Failure::Farm(anyhow::anyhow!("{}\n  hint: {hint}", was_evicted(gone))));
+    }
     let wanted: Vec<&v1::Artifact> =
         all.iter().filter(|artifact| name.is_none_or(|name| name == artifact.name)).collect();
     if let (Some(name), true) = (name, wanted.is_empty()) {
@@ -153,6 +166,10 @@ pub(crate) async fn fetch(
         fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
     }
     Ok(fetched)
+}
+
+fn was_evicted(name: &str) -> String {
+    format!("artifact `{}` is no longer available: it was evicted to free disk space", clean(name))
 }
 
 /// A new one within a checkout is hidden from git: else what is fetched would be in the source of the next run.

@@ -31,7 +31,8 @@ impl Visitor<'_> {
             insights.get_timeline(self.ask(v1::GetRunRequest { run_id })),
             pipelines.list_artifacts(self.ask(v1::ListArtifactsRequest { run_id }))
         )?;
-        let (mut all, artifacts) = (all.into_inner(), artifacts.into_inner().artifacts);
+        let (mut all, v1::ListArtifactsResponse { artifacts, evicted }) =
+            (all.into_inner(), artifacts.into_inner());
         self.json.note("timeline", &all);
         self.json.note_all("artifacts", &artifacts);
         let run = all.run.take().unwrap_or_default();
@@ -61,9 +62,10 @@ impl Visitor<'_> {
                 span { (duration_text(all.saved_ms)) " saved by the cache" }
             }
             (left?)
-            @if !artifacts.is_empty() {
+            @if !artifacts.is_empty() || !evicted.is_empty() {
                 h2 { "Artifacts" }
                 p.facts { @for it in &artifacts { span { a href={ "/runs/" (run_id) "/artifact" (query_of(&[("name", &it.name)])) } { (it.name) } ": " (it.bytes) " bytes" } } }
+                @if !evicted.is_empty() { p.quiet { "Evicted to free disk space: " bdi { (evicted.join(", ")) } } }
             }
         };
         let mut next =

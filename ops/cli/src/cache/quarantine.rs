@@ -161,7 +161,7 @@ async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, F
                 jobs.extend(doubt(reach, &run, job, of).await.map(|why| (job.name.clone(), why)));
             }
             if !jobs.is_empty() {
-                let artifacts = follow::list_artifacts(&reach.coordinators, id).await?;
+                let artifacts = follow::list_artifacts(&reach.coordinators, id).await?.artifacts;
                 let artifacts = artifacts.into_iter().map(|artifact| artifact.name).collect();
                 affected.push(Affected { run, jobs, artifacts });
             }

@@ -148,7 +148,9 @@ pub(crate) async fn follow(
     if !abandoned {
         let bound = if follower.options.json { AWAY_MAX } else { HINT_WAIT };
         match tokio::time::timeout(bound, list_artifacts(&follower.coordinators, run)).await {
-            Ok(Ok(all)) => left.artifacts = Some(all.into_iter().map(|it| it.name).collect()),
+            Ok(Ok(all)) => {
+                left.artifacts = Some(all.artifacts.into_iter().map(|it| it.name).collect())
+            }
             // How it ended is known, and counts for more.
             Ok(Err(error)) if follower.options.json => tell_line!("warning: {error}"),
             Ok(Err(_)) | Err(_) => (),
@@ -157,7 +159,7 @@ pub(crate) async fn follow(
     Ok(Over { view: follower.view, interrupted, abandoned, options: follower.options, left })
 }
 
-/// What the run's jobs left.
+/// Lists the run's artifacts, and the names of the evicted ones.
 ///
 /// # Errors
 ///
@@ -165,9 +167,9 @@ pub(crate) async fn follow(
 pub(crate) async fn list_artifacts(
     coordinators: &Coordinators,
     run: RunId,
-) -> Result<Vec<v1::Artifact>, Failure> {
+) -> Result<v1::ListArtifactsResponse, Failure> {
     let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    Ok(coordinators.ask("list the artifacts", &request, Pipelines::list_artifacts).await?.artifacts)
+    coordinators.ask("list the artifacts", &request, Pipelines::list_artifacts).await
 }
 
 /// Asks for the end of the run, until the coordinator has taken it down.
