@@ -1,7 +1,12 @@
-//! Who reads along: watches of runs, and logs that are followed. Any number may come, and
-//! each may stop to read, so that there is room for so many, and what waits for each is
-//! bounded. Who comes when it is full takes the place of the oldest one of whoever reads
-//! most, or has to wait. Who has to go is told to ask again, and goes on where it was.
+//! Limits on readers: clients that watch a run or follow a log.
+//!
+//! The number of readers is bounded, and so is the data that is buffered for each. When all seats
+//! are taken, a new reader replaces the oldest reader of the caller that has the most, or is turned
+//! away. A reader that is turned away retries, and resumes where it stopped.
+//!
+//! A listener without certificates cannot tell agents from clients, so they share one limit on
+//! connections. While that limit is reached, a reader that is turned away also loses its connection.
+//! Otherwise waiting readers would hold every connection, and no agent could report a result.
 
 use std::io;
 use std::pin::Pin;
@@ -10,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture as _};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body::{Body as HttpBody, Frame};
@@ -34,6 +40,9 @@ use crate::forward::{READING, Until};
 const READERS_MAX: usize = 2_048;
 /// How long each may read at least, though many of the same caller come.
 const TURN: Duration = Duration::from_secs(5);
+/// How often the connection of a reader that was turned away checks whether it must close. The
+/// first interval lets the status reach the client.
+const CLOSE_DELAY: Duration = Duration::from_millis(100);
 /// Most connections of clients at once.
 const CLIENTS_MAX: usize = 8_192;
 /// Most connections of those without a certificate, and most handshakes under way.
@@ -70,24 +79,54 @@ pub(crate) fn in_turn<'a>(
     let room = Arc::new(Semaphore::new(room));
     incoming
         .then(move |accepted| {
-            // It is never closed.
-            Arc::clone(&room)
-                .acquire_owned()
-                .map(|place| accepted.map(|io| Counted { io: Box::new(io), _place: place.ok() }))
+            let connection = Connection { turned_away: CancellationToken::new() };
+            let closed = make_way(connection.turned_away.clone(), Arc::clone(&room)).boxed().fuse();
+            // The semaphore is never closed.
+            Arc::clone(&room).acquire_owned().map(|place| {
+                accepted.map(|io| Counted {
+                    io: Box::new(io),
+                    connection,
+                    closed,
+                    _place: place.ok(),
+                })
+            })
         })
         .boxed()
+}
+
+/// Resolves once a connection's reader was turned away and the listener has no free place.
+async fn make_way(turned_away: CancellationToken, room: Arc<Semaphore>) {
+    turned_away.cancelled().await;
+    loop {
+        tokio::time::sleep(CLOSE_DELAY).await;
+        if room.available_permits() == 0 {
+            return;
+        }
+    }
 }
 
 /// A connection that takes room.
 pub(crate) struct Counted {
     io: channel::Stream,
+    connection: Connection,
+    /// Resolves when the connection must end.
+    closed: Fuse<BoxFuture<'static, ()>>,
     _place: Option<OwnedSemaphorePermit>,
 }
 
-impl Connected for Counted {
-    type ConnectInfo = ();
+/// A handle on a [`Counted`] connection. Each request of the connection carries it.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    /// Cancelled when a reader on this connection is turned away.
+    turned_away: CancellationToken,
+}
 
-    fn connect_info(&self) {}
+impl Connected for Counted {
+    type ConnectInfo = Connection;
+
+    fn connect_info(&self) -> Connection {
+        self.connection.clone()
+    }
 }
 
 impl AsyncRead for Counted {
@@ -96,6 +135,9 @@ impl AsyncRead for Counted {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.closed.is_terminated() || self.closed.poll_unpin(context).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         Pin::new(&mut self.io).poll_read(context, into)
     }
 }
@@ -140,6 +182,8 @@ struct Seat {
     /// None once it was given up.
     body: Mutex<Option<Body>>,
     given_up: CancellationToken,
+    /// None on a listener with certificates, which limits clients separately.
+    connection: Option<Connection>,
 }
 
 impl Readers {
@@ -153,16 +197,17 @@ impl Readers {
     }
 
     /// The same body, for as long as its reader may stay.
-    fn seat(&self, caller: String, body: Body) -> Body {
+    fn seat(&self, caller: String, connection: Option<Connection>, body: Body) -> Body {
         let given_up = CancellationToken::new();
         let told = given_up.clone().cancelled_owned();
-        let seat = Arc::new(Seat { body: Mutex::new(Some(body)), given_up });
+        let seat = Arc::new(Seat { body: Mutex::new(Some(body)), given_up, connection });
         let mut readers = self.0.lock();
         readers.retain(|seat| !seat.given_up.is_cancelled());
         let oldest = readers.push(caller, Arc::clone(&seat));
         drop(readers);
         if let Some(oldest) = oldest {
             oldest.give_up();
+            oldest.connection.iter().for_each(|it| it.turned_away.cancel());
         }
         let crowded = async move {
             told.await;
@@ -218,10 +263,13 @@ impl Middleware for Readers {
         let caller = caller.filter(|caller| caller.role != Role::Coordinator);
         let caller = caller.filter(|_| READING.contains(&request.uri().path()));
         let caller = caller.map(ToString::to_string);
+        let connection = request.extensions().get::<Connection>().cloned();
         let answer = next.call(request);
         let Some(caller) = caller else { return Box::pin(answer) };
         let readers = self.clone();
-        Box::pin(async move { Ok(answer.await?.map(|body| readers.seat(caller, body))) })
+        Box::pin(
+            async move { Ok(answer.await?.map(|body| readers.seat(caller, connection, body))) },
+        )
     }
 }
 
@@ -244,7 +292,7 @@ mod tests {
         {
             tokio::time::advance(TURN).await;
             let (sender, receiver) = mpsc::channel(1);
-            let body = readers.seat(caller.to_owned(), Body::new(Endless(receiver)));
+            let body = readers.seat(caller.to_owned(), None, Body::new(Endless(receiver)));
             open.push((sender, body));
             let ended = |at: &usize| open[*at].0.is_closed();
             let ended: String = (0..open.len()).filter(ended).map(|at| at.to_string()).collect();
@@ -256,7 +304,7 @@ mod tests {
         // Who is gone takes no room.
         drop(open);
         let (sender, receiver) = mpsc::channel(1);
-        let _body = readers.seat("a".to_owned(), Body::new(Endless(receiver)));
+        let _body = readers.seat("a".to_owned(), None, Body::new(Endless(receiver)));
         assert!(!sender.is_closed());
     }
 

@@ -23,6 +23,8 @@ const FILES: usize = 256;
 
 /// Who follows the log of one job, each over a connection of its own.
 const READERS: usize = 300;
+/// How long a client waits for a connection before the test fails.
+const PATIENCE: Duration = Duration::from_secs(20);
 /// How soon each asks again that was turned away.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -75,6 +77,29 @@ fn a_crowd_at_the_socket_leaves_files_for_the_store_and_for_members() {
     wait_for_success(&farm, &[run]);
     drop(crowd);
     farm.token(&["--role", "agent"]);
+}
+
+#[test]
+fn readers_that_keep_their_connections_do_not_lock_others_out_of_the_socket() {
+    let programs = tempfile::tempdir().unwrap();
+    let farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
+    let jobs = LongJobs::start(&farm, 1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let way = Way::Socket(farm.folder(0).join("admin.sock"));
+    runtime.block_on(async {
+        let request =
+            v1::ReadLogRequest { run_id: 1, job_id: 1, follow: true, ..Default::default() };
+        // Like `stead watch`, each reader stays connected after it is turned away.
+        let mut readers = Vec::new();
+        for number in 0..FILES / 2 {
+            let mut client = PipelinesClient::new(way.channel());
+            let answer = tokio::time::timeout(PATIENCE, client.read_log(request.clone())).await;
+            readers
+                .push((answer.unwrap_or_else(|_| panic!("client {number} is locked out")), client));
+        }
+        drop(readers);
+    });
+    jobs.finish(&farm);
 }
 
 /// How a reader comes.
