@@ -49,6 +49,11 @@ impl State {
         rows.into_iter().collect()
     }
 
+    /// The number of row writes since the last call of [`State::take_writes`].
+    pub fn unsaved_writes(&self) -> usize {
+        self.unsaved.batches.iter().map(|batch| batch.len()).sum()
+    }
+
     /// Every row, table by table: the whole image.
     pub fn rows(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         std::iter::once((META_KEY.to_vec(), self.meta.to_bytes())).chain(self.encoded())

@@ -20,6 +20,10 @@ use super::wal::Position;
 /// never syncs.
 pub(crate) const ROW_BYTES_MAX: usize = 256 << 10;
 
+/// Limit on the rows of one write to the store. sled frees nothing during a batch and needs several
+/// KiB for each row, and the allocator never returns that memory.
+pub(crate) const BATCH_ROWS_MAX: usize = 4_096;
+
 /// Key of the row that says what the others are.
 const META_KEY: &[u8] = b"m";
 
@@ -145,15 +149,26 @@ impl Image {
         Ok(Some((Header { at, membership, chain, hashed_by }, state)))
     }
 
-    /// Brings the image to `meta` by `writes`, all or nothing.
+    /// Brings the image to `meta` by `writes`, whose keys must be distinct.
+    ///
+    /// Up to [`BATCH_ROWS_MAX`] rows are written atomically. More rows take several batches, with
+    /// the metadata row in the last. After a crash between batches, the rows do not match the
+    /// metadata, so [`Image::load`] rejects the image and the state is rebuilt from the log.
     ///
     /// # Errors
     ///
     /// [`ImageError`]; then the image should be set aside.
-    pub(crate) fn write(&mut self, meta: &Header, writes: Vec<Write>) -> Result<(), ImageError> {
-        let mut batch = Vec::with_capacity(writes.len() + 1);
+    pub(crate) fn write(
+        &mut self,
+        meta: &Header,
+        writes: impl IntoIterator<Item = Write>,
+    ) -> Result<(), ImageError> {
+        let mut batch = Vec::new();
         let (mut rows, mut sum) = (self.rows, self.sum);
         for (key, value) in writes {
+            if batch.len() == BATCH_ROWS_MAX {
+                self.store.write(std::mem::take(&mut batch))?;
+            }
             let stored_key = [&[ROW_PREFIX], key.as_slice()].concat();
             if let Some(old) = self.store.get(&stored_key)? {
                 let digest = old.first_chunk().ok_or(ImageError::RowDamaged)?;
@@ -245,5 +260,54 @@ pub(crate) fn free_name(dir: &std::path::Path) -> PathBuf {
             return path;
         }
         number += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::image_memory::MemStore;
+    use super::*;
+
+    /// Accepts a number of batches, each of bounded size, and then fails.
+    #[derive(Debug)]
+    struct Bounded {
+        rows: MemStore,
+        batches_left: usize,
+    }
+
+    impl ImageStore for Bounded {
+        fn scan(&self, each: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), ImageError> {
+            self.rows.scan(each)
+        }
+
+        fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ImageError> {
+            self.rows.get(key)
+        }
+
+        fn write(&mut self, batch: Vec<Write>) -> Result<(), ImageError> {
+            assert!(batch.len() <= BATCH_ROWS_MAX + 1, "a batch has {} rows", batch.len());
+            let crashed = || ImageError::Store("crashed".into());
+            self.batches_left = self.batches_left.checked_sub(1).ok_or_else(crashed)?;
+            self.rows.write(batch)
+        }
+
+        fn set_aside(&mut self) -> Result<(), ImageError> {
+            self.rows.set_aside()
+        }
+    }
+
+    #[test]
+    fn a_large_checkpoint_is_written_in_batches_and_rejected_if_it_is_interrupted() {
+        let (rows, state) = (MemStore::default(), State::default());
+        let (at, membership) = (Position::default(), Membership::default());
+        let header = Header { at, membership, chain: state.chain(), hashed_by: 0 };
+        let mut image = Image::new(Box::new(Bounded { rows: rows.clone(), batches_left: 2 }));
+        image.write(&header, state.rows().map(|(key, value)| (key, Some(value)))).unwrap();
+        let load = || Image::new(Box::new(rows.clone())).load().map(drop);
+        load().unwrap();
+
+        let many = (0..2 * BATCH_ROWS_MAX).map(|key| (key.to_be_bytes().to_vec(), Some(vec![1])));
+        image.write(&header, many).unwrap_err();
+        assert!(matches!(load(), Err(ImageError::RowsDiffer)), "{:?}", load());
     }
 }

@@ -1,4 +1,4 @@
-//! The image in sled: one tree, one batch a checkpoint.
+//! The image in sled: one tree, written in atomic batches.
 #![cfg_attr(
     not(any(test, feature = "testkit")),
     allow(unreachable_pub, reason = "reached from outside by tests only")
@@ -18,8 +18,9 @@ use super::image::{ImageError, ImageStore, Write, free_name};
 /// Where sled keeps everything, in its directory.
 const DATA_FILE: &str = "db";
 
-/// What sled may keep in memory, bytes. The image is read once, at the start.
-const CACHE_BYTES: u64 = 32 << 20;
+/// The size of sled's cache, in bytes. The cache is small because the image is read only at startup,
+/// and because sled counts a page at its size on disk, which is a fraction of its size in memory.
+const CACHE_BYTES: u64 = 4 << 20;
 
 /// How long a file may still be locked by a handle that this process has dropped: sled's own
 /// threads let go of it a moment later. The directory's lock keeps other processes out.

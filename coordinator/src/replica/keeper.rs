@@ -94,7 +94,7 @@ impl Keeper {
             Writes::Changes(writes) => self.image.write(meta, writes),
             Writes::All(state) => self.image.empty().and_then(|()| {
                 let rows = state.rows().map(|(key, value)| (key, Some(value)));
-                self.image.write(meta, rows.collect())
+                self.image.write(meta, rows)
             }),
         };
         match written {

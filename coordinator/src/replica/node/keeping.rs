@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+use steading_core::State;
+
+use super::super::image::BATCH_ROWS_MAX;
 use super::super::keeper::{Job, Kept, Writes};
 use super::super::membership::Membership;
 use super::super::snapshot::Header;
@@ -44,6 +47,10 @@ pub(super) struct Keeping {
     /// The last one failed a moment ago.
     failed: bool,
 }
+
+/// Row writes after which a checkpoint is due. Unsaved writes wait in memory, and one entry can write
+/// thousands of rows. At this number, a checkpoint usually fits into one atomic batch.
+const CHECKPOINT_WRITES: usize = BATCH_ROWS_MAX / 2;
 
 /// How long a snapshot that failed is not tried again, milliseconds: each is all of the state.
 const FAILED_MS: u64 = 5_000;
@@ -92,7 +99,7 @@ impl Node {
             Job::Remove(std::mem::take(&mut keeping.remove))
         } else if may_try && (self.raw.store().take_wanted() || log >= keeping.snapshot_at_bytes) {
             Job::Snapshot { header: header(), state: Box::new(self.state.clone()) }
-        } else if keeping.checkpoint_is_due(clock_ms) {
+        } else if keeping.checkpoint_is_due(clock_ms, &self.state) {
             let meta = header();
             (keeping.entries, keeping.since_ms) = (0, None);
             // Taken in any case, so that they do not pile up.
@@ -188,12 +195,13 @@ impl Keeping {
         self.entries = self.entries.max(self.cadence.checkpoint_entries).max(1);
     }
 
-    fn checkpoint_is_due(&mut self, clock_ms: u64) -> bool {
+    fn checkpoint_is_due(&mut self, clock_ms: u64, state: &State) -> bool {
         if self.entries == 0 {
             return false;
         }
         let since = *self.since_ms.get_or_insert(clock_ms);
         self.entries >= self.cadence.checkpoint_entries
             || clock_ms.saturating_sub(since) >= self.cadence.checkpoint_ms
+            || self.keeps_image && state.unsaved_writes() >= CHECKPOINT_WRITES
     }
 }

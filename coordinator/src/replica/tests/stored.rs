@@ -182,7 +182,7 @@ struct InImage(Header, State);
 impl File for InImage {
     fn write(&self) -> Vec<u8> {
         let store = MemStore::default();
-        let rows = self.1.rows().map(|(key, row)| (key, Some(row))).collect();
+        let rows = self.1.rows().map(|(key, row)| (key, Some(row)));
         Image::new(Box::new(store.clone())).write(&self.0, rows).unwrap();
         store.with(|rows| rows.to_bytes())
     }
