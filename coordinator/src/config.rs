@@ -46,6 +46,10 @@ pub struct Config {
     /// Number of finished runs to retain. The oldest runs are deleted first. You can lower this
     /// number, but cannot raise it above the default.
     pub finished_runs_kept: usize,
+    /// How long a finished run is exempt from `finished_runs_kept` and from its project's `--kept`
+    /// limit, in milliseconds (at most one hour). A client that waits for the run needs this time
+    /// to fetch the result and the artifacts.
+    pub finished_run_grace_ms: u64,
     /// Your own certificate authority (CA). If unset, the coordinator creates a CA on its first
     /// start.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,14 +82,15 @@ pub struct Config {
     /// Disables the leader's daily garbage collection of the object store. Garbage is then
     /// collected only when you run `stead cache gc --delete`.
     pub collect_by_hand: bool,
-    /// Directory or bucket to which the leader writes periodic backups. If unset, no automatic
-    /// backups are taken.
+    /// Directory or bucket to which the leader writes periodic backups. If unset, the leader
+    /// writes them to `object_store`. Without either setting, no automatic backups are taken.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_store: Option<ObjectStore>,
     /// Interval between automatic backups, in milliseconds (one second to one day).
     pub backup_period_ms: u64,
     /// Path to an RSA public key in PEM format. If set, each automatic backup includes the key that
-    /// decrypts the farm's secrets, itself encrypted with this public key. Requires `backup_store`.
+    /// decrypts the farm's secrets, itself encrypted with this public key. Requires `backup_store`
+    /// or `object_store`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key_file: Option<PathBuf>,
     /// How long an upgrade can still be rolled back after the last coordinator is upgraded, in
@@ -275,6 +280,7 @@ impl Config {
             transfer_bytes_max: 1 << 30,
             sources_are_local: false,
             finished_runs_kept: FINISHED_RUNS_MAX,
+            finished_run_grace_ms: 60_000,
             ca: None,
             disk_low_bytes: None,
             ballast_bytes: 64 << 20,
@@ -319,9 +325,9 @@ impl Config {
     /// The file cannot be read, is no JSON object of this shape, or has a value
     /// outside its bounds; each says which and what is wanted.
     pub fn load(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
-        let text = std::fs::read(path)
+        let text = steading_base::read_text_file(path)
             .with_context(|| format!("cannot read config file `{}`", path.display()))?;
-        let mut json = serde_json::Deserializer::from_slice(&text);
+        let mut json = serde_json::Deserializer::from_str(&text);
         let parse = || format!("cannot parse config file `{}`", path.display());
         let mut config: Self = serde_path_to_error::deserialize(&mut json).with_context(parse)?;
         json.end().with_context(parse)?;
@@ -354,16 +360,10 @@ impl Config {
         }
         if let Some(backup_store) = &self.backup_store {
             backup_store.validate("backup_store")?;
-            if self.backup_store == self.object_store {
-                bail!(
-                    "`backup_store` must differ from `object_store`, so that the backups \
-                     survive the loss of the object store"
-                );
-            }
-        } else if self.recovery_key_file.is_some() {
+        } else if self.recovery_key_file.is_some() && self.object_store.is_none() {
             bail!(
-                "`recovery_key_file` requires `backup_store`: the key is used only for backups \
-                 written there"
+                "`recovery_key_file` requires `backup_store` or `object_store`: the key is used \
+                 only for backups written there"
             );
         }
         if let Some(issuer) = &self.issuer {
@@ -404,6 +404,7 @@ impl Config {
         within("results_kept_ms", self.results_kept_ms, 2 * 86_400_000, u64::MAX)?;
         within("agent_away_ms", self.agent_away_ms, 1, u64::MAX)?;
         within("unplaceable_ms", self.unplaceable_ms, 1, u64::MAX)?;
+        within("finished_run_grace_ms", self.finished_run_grace_ms, 0, 3_600_000)?;
         let kept = self.finished_runs_kept as u64;
         within("finished_runs_kept", kept, 1, FINISHED_RUNS_MAX as u64)
     }
@@ -472,7 +473,8 @@ mod tests {
         );
         check(r#"{"data_dir": "/d", "monthly_caps": {"p": 5}}"#, "requires `slot_hour_prices`");
         let twice = r#"{"directory": "/o"}, "backup_store": {"directory": "/o"}"#;
-        check(&object_store(twice), "`backup_store` must differ from `object_store`");
+        check(&object_store(twice), "ok");
+        check(&object_store(r#"{"directory": "/o"}, "recovery_key_file": "k""#), "ok");
         check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` requires exactly one");
         check(r#"{"data_dir": "/d", "recovery_key_file": "k"}"#, "requires `backup_store`");
         check(

@@ -128,6 +128,7 @@ impl Cluster for ClusterService {
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
             backup: self.backups.as_ref().map(Hourly::status),
+            backups_in_object_store: self.backups.as_ref().is_some_and(Hourly::are_in_object_store),
             collector_error: self.collector.error().unwrap_or_default(),
             projects_with_lost_secrets: self.with_lost_secrets(&state, &auth::caller(&request)?),
             held: state.is_held(),

@@ -1,6 +1,13 @@
-//! The leader takes a backup in every hour that has none. The store alone says which has: so a new
-//! leader goes on where the last one ended, and no proposal is needed. Followers look there, too, and
-//! know how old the newest backup is when they begin to lead.
+//! Automatic backups. The leader takes a backup in every hour that has none.
+//!
+//! Only the store records which hours have a backup, so a new leader continues where the last one
+//! stopped and no proposal is needed. Followers read the store too, so that they know the age of the
+//! newest backup when they become the leader.
+//!
+//! Without a backup store, backups go to the object store. They reveal little more than its logs and
+//! sources do: secrets in the state are encrypted, and the key that decrypts them is written only
+//! when a recovery key encrypts it. No API serves these objects, and the garbage collector does not
+//! list them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +40,9 @@ const PARTS_MAX: usize = 2;
 /// The backups that a coordinator takes by itself. Clones share what is known of them.
 #[derive(Clone, Debug)]
 pub(crate) struct Hourly {
+    /// Opened for each backup, so that a failed backup does not affect the object store's health.
     store: ObjectStore,
+    is_object_store: bool,
     period_ms: u64,
     shared_origin: bool,
     /// The key for secrets, sealed with the recovery key.
@@ -59,22 +68,26 @@ impl Known {
 }
 
 impl Hourly {
-    /// None where no backups are to be taken. The store is not asked: a farm works without it. Blocks.
+    /// Returns `None` if there is neither a backup store nor an object store. Blocks.
     ///
     /// # Errors
     ///
-    /// The recovery key is none.
+    /// The recovery key is invalid.
     pub(crate) fn new(config: &Config, seal_key: &[u8]) -> anyhow::Result<Option<Self>> {
-        let Some(store) = config.backup_store.clone() else { return Ok(None) };
+        let Some(store) = config.backup_store.clone().or_else(|| config.object_store.clone())
+        else {
+            return Ok(None);
+        };
         let keys = config.recovery_key_file.as_deref().map(|file| key::seal(seal_key, file));
         let keys = keys.transpose().context("cannot use the recovery key")?.map(Bytes::from);
-        if keys.is_none() {
+        if keys.is_none() && config.backup_store.is_some() {
             tracing::warn!(
                 "--recovery-key-file is not set: runs restored from these backups cannot \
                  decrypt their secrets"
             );
         }
         Ok(Some(Self {
+            is_object_store: config.object_store.as_ref() == Some(&store),
             store,
             period_ms: config.backup_period_ms,
             shared_origin: config.shares_origin(),
@@ -84,7 +97,12 @@ impl Hourly {
         }))
     }
 
-    /// How the backups are.
+    /// Whether backups go to the object store.
+    pub(crate) const fn are_in_object_store(&self) -> bool {
+        self.is_object_store
+    }
+
+    /// The age of the newest backup, and the last error.
     pub(crate) fn status(&self) -> v1::BackupStatus {
         let known = self.known.lock();
         let age = match known.newest() {
@@ -92,11 +110,14 @@ impl Hourly {
             None => self.started.elapsed(),
         };
         let age_ms = age.as_millis() as u64;
+        let overdue = age_ms > 2 * self.period_ms;
+        // An outage of the object store is reported by itself, and that report ends with the outage.
+        let shows_error = overdue || !self.is_object_store;
         v1::BackupStatus {
             exists: known.newest().is_some(),
             age_ms,
-            overdue: age_ms > 2 * self.period_ms,
-            error: known.error.clone(),
+            overdue,
+            error: if shows_error { known.error.clone() } else { String::new() },
         }
     }
 
@@ -138,6 +159,9 @@ impl Hourly {
     /// Asks the store, and takes the backup that it lacks.
     async fn catch_up(&self, replica: &Replica, leads: bool) -> anyhow::Result<()> {
         let (store, cluster) = (Store::open(&self.store).await?, replica.cluster_id());
+        if self.is_object_store {
+            store.check_is_object_store_of(cluster).await?;
+        }
         let newest = store.newest(cluster).await?;
         self.known.lock().newest = newest;
         // Else a store that is nearly full, or cannot be read, gets one more with every try.

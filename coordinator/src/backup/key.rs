@@ -11,17 +11,18 @@ use aws_lc_rs::rsa::{
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
+use steading_base::read_text_file;
 
 /// Seals `key` with the public key in this file. Blocks.
 pub(super) fn seal(key: &[u8], public_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = public_key_file.display();
-    let pem = std::fs::read(public_key_file).with_context(|| format!("cannot read `{name}`"))?;
+    let pem = read_text_file(public_key_file).with_context(|| format!("cannot read `{name}`"))?;
     ensure!(
-        !String::from_utf8_lossy(&pem).contains("PRIVATE KEY"),
+        !pem.contains("PRIVATE KEY"),
         "`{name}` contains a private key, which must be stored elsewhere: pass the public key \
          from `openssl pkey -pubout` instead"
     );
-    let public = SubjectPublicKeyInfoDer::from_pem_slice(&pem)
+    let public = SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes())
         .ok()
         .and_then(|der| PublicEncryptingKey::from_der(&der).ok())
         .and_then(|public| OaepPublicEncryptingKey::new(public).ok())
@@ -39,8 +40,8 @@ pub(super) fn seal(key: &[u8], public_key_file: &Path) -> anyhow::Result<Vec<u8>
 /// Opens what [`seal`] made with the private key in this file. Blocks.
 pub(super) fn open(sealed: &[u8], private_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = private_key_file.display();
-    let pem = std::fs::read(private_key_file).with_context(|| format!("cannot read `{name}`"))?;
-    let private = PrivatePkcs8KeyDer::from_pem_slice(&pem)
+    let pem = read_text_file(private_key_file).with_context(|| format!("cannot read `{name}`"))?;
+    let private = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes())
         .ok()
         .and_then(|der| PrivateDecryptingKey::from_pkcs8(der.secret_pkcs8_der()).ok())
         .and_then(|private| OaepPrivateDecryptingKey::new(private).ok())

@@ -1,4 +1,4 @@
-//! Backups in an object store of their own.
+//! The layout of backups in the backup store or the object store.
 //!
 //! 1. `backups/CLUSTER/TIME.backup` is a file as `stead backup` writes it; TIME is `20261225T180000Z`.
 //! 2. `TIME.keys` is the key for secrets, sealed with the recovery key, if there is one.
@@ -117,6 +117,11 @@ impl Store {
             _ => Ok(Self(setting.open()?)),
         };
         blocking(open).await?
+    }
+
+    /// Fails unless this is the cluster's object store, and not an empty mount point in its place.
+    pub(super) async fn check_is_object_store_of(&self, cluster: &str) -> anyhow::Result<()> {
+        Ok(crate::origin::check(&self.0, cluster).await?)
     }
 
     /// When the newest backup of a cluster was taken.

@@ -194,9 +194,9 @@ fn line_to_join(status: &v1::ClusterStatus) -> String {
     members.sort_by_key(|member| (!member.leader, member.replica_id));
     let endpoints: Vec<_> = members.iter().map(|member| clean(&member.endpoint)).collect();
     let join = endpoints.join(",");
-    // Only who leads makes backups.
-    let backups =
-        status.backup.as_ref().map_or("", |_| " --backup-store DIR|URL --recovery-key-file FILE");
+    // Only the leader takes backups, so every coordinator needs these options.
+    let backups = status.backup.as_ref().filter(|_| !status.backups_in_object_store);
+    let backups = backups.map_or("", |_| " --backup-store DIR|URL --recovery-key-file FILE");
     if !join.contains("https://") {
         return line_of_coordinator(&join, None) + backups;
     }

@@ -31,7 +31,8 @@ pub struct Coordinator {
     /// Where the leader writes hourly backups: a directory that all coordinators can access,
     /// gs://NAME/PREFIX or s3://NAME/PREFIX
     ///
-    /// Must be a different location from --object-store.
+    /// By default, backups go to --object-store. A separate location lets them survive the loss of
+    /// the object store.
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
     /// RSA public key (PEM, 2048 to 8192 bits) that lets hourly backups safely include the key to

@@ -32,7 +32,7 @@ pub struct Restore {
     #[arg(value_name = "BACKUP", required_unless_present = "backup_store")]
     pub backup: Option<PathBuf>,
     /// Fetch the backup from this directory or bucket, to which the old coordinators wrote their
-    /// hourly backups
+    /// hourly backups; this is their object store unless they had a --backup-store
     #[arg(long, value_name = "DIR|URL")]
     pub backup_store: Option<String>,
     /// Private key (PEM) that matches the old coordinators' --recovery-key-file; unlocks the farm's
