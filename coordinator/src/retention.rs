@@ -7,8 +7,8 @@ use futures_util::{StreamExt as _, stream};
 use steading_base::blocking;
 use steading_cas::Origin;
 use steading_core::Proposal;
-use steading_model::RunId;
 use steading_model::limits::RUNS_PER_RETIREMENT_MAX;
+use steading_model::{RunId, Timestamp};
 use tokio::sync::Notify;
 
 use crate::logs::Logs;
@@ -21,19 +21,50 @@ const REMOVALS_AT_ONCE: usize = 32;
 /// How often a leader looks whether more is left of retired runs.
 const LEFT_PERIOD: Duration = Duration::from_secs(3_600);
 
-/// Runs until it is dropped. The last `keep` ended runs stay, as long as there is room for them.
+/// How often an idle leader checks whether a run's grace period has ended.
+const GRACE_CHECK_PERIOD: Duration = Duration::from_secs(5);
+
+/// Which finished runs are retained while the state has room for them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Keep {
+    /// The number of runs.
+    pub(crate) runs: usize,
+    /// How long a finished run is exempt from limits on the number of runs, in milliseconds.
+    pub(crate) grace_ms: u64,
+}
+
+impl Keep {
+    /// Up to `max` runs that are due to be retired.
+    fn due(self, replica: &Replica, max: usize) -> Vec<RunId> {
+        let state = replica.view();
+        // The state's clock advances only with proposals.
+        let now_ms = state.now().as_ms().max(steading_base::now_ms());
+        let ended_by = Timestamp::from_ms(now_ms.saturating_sub(self.grace_ms));
+        state.runs_to_retire_ended_by(self.runs, max, ended_by)
+    }
+}
+
+/// Retires runs until the task is dropped.
 pub(crate) async fn run(
     replica: Replica,
     logs: Arc<Logs>,
     objects: Origin,
     run_finished: Arc<Notify>,
-    keep: usize,
+    keep: Keep,
 ) -> anyhow::Result<()> {
     let (standing, mut changes) = (replica.standing(), replica.changes());
     let (mut swept, mut left) = (None, tokio::time::interval(LEFT_PERIOD));
+    let is_due = || standing.borrow().leads && !keep.due(&replica, 1).is_empty();
+    let mut grace_checks = tokio::time::interval(GRACE_CHECK_PERIOD);
+    grace_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         tokio::select! {
             () = run_finished.notified() => (),
+            _ = grace_checks.tick() => {
+                if !is_due() {
+                    continue;
+                }
+            }
             _ = left.tick() => {
                 if standing.borrow().leads {
                     remove_left_objects(&replica, &objects).await;
@@ -45,8 +76,7 @@ pub(crate) async fn run(
                 if changed.is_err() {
                     return std::future::pending().await;
                 }
-                let due = || !replica.view().runs_to_retire(keep, 1).is_empty();
-                if !standing.borrow().leads || !due() {
+                if !is_due() {
                     continue;
                 }
             }
@@ -60,9 +90,9 @@ pub(crate) async fn run(
     }
 }
 
-async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: usize) {
+async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: Keep) {
     loop {
-        let runs = replica.view().runs_to_retire(keep, RUNS_PER_RETIREMENT_MAX);
+        let runs = keep.due(replica, RUNS_PER_RETIREMENT_MAX);
         if runs.is_empty() {
             return;
         }

@@ -392,7 +392,8 @@ impl Coordinator {
         self.task_cut_off("watches", run_watch::follow(replica(), leadership(), watch));
         self.task_cut_off("kept logs", kept_logs::run(replica(), documents, logs()));
         self.task_cut_off("caches", caches::sweep(replica(), parts.caches.clone()));
-        let (keep, objects) = (self.config.finished_runs_kept, parts.pins.objects());
+        let Config { finished_runs_kept: runs, finished_run_grace_ms: grace_ms, .. } = self.config;
+        let (keep, objects) = (retention::Keep { runs, grace_ms }, parts.pins.objects());
         let retention = retention::run(replica(), logs(), objects, run_finished, keep);
         self.task_cut_off("retention", retention);
     }
@@ -420,6 +421,7 @@ impl Coordinator {
         self.task_cut_off("promotion", parts.promoter.clone().run());
         let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
         self.task_cut_off("waits", waited);
+        self.task_cut_off("deleted runs", parts.deleter().remove_local_copies());
         if self.config.http_url.is_some() {
             self.task_cut_off("indexes", parts.insights.clone().keep_indexes(replica()));
         }

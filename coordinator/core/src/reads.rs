@@ -202,7 +202,18 @@ impl State {
     /// ones beyond `keep` or their project's limit, or beyond what there is room for, and
     /// ones whose submitter was gone for so long before sealing them that it cannot come back.
     pub fn runs_to_retire(&self, keep: usize, max: usize) -> Vec<RunId> {
-        let finished = self.runs_not_kept(keep.min(FINISHED_RUNS_MAX), max).into_iter();
+        self.runs_to_retire_ended_by(keep, max, Timestamp::from_ms(u64::MAX))
+    }
+
+    /// Like [`State::runs_to_retire`], but a run that ended after `ended_by` is exempt from `keep`
+    /// and from its project's limit.
+    pub fn runs_to_retire_ended_by(
+        &self,
+        keep: usize,
+        max: usize,
+        ended_by: Timestamp,
+    ) -> Vec<RunId> {
+        let finished = self.runs_not_kept(keep.min(FINISHED_RUNS_MAX), max, ended_by).into_iter();
         let abandoned = self.index.unsealed.iter().map(|(_, run)| *run);
         let abandoned = abandoned.take_while(|run| self.is_abandoned(self.now(), *run));
         finished.chain(abandoned).take(max).collect()

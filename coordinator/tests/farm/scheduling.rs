@@ -198,7 +198,12 @@ async fn a_run_that_was_cancelled_and_retried_can_be_cancelled_again() {
 #[tokio::test]
 async fn ended_runs_beyond_what_is_kept_are_forgotten() {
     let dir = tempfile::tempdir().unwrap();
-    let farm = Farm::start_with(Config { finished_runs_kept: 2, ..config(dir.path()) }).await;
+    let farm = Farm::start_with(Config {
+        finished_runs_kept: 2,
+        finished_run_grace_ms: 0,
+        ..config(dir.path())
+    })
+    .await;
     let idle = NEEDS.replace("steps: [{run: 'true'}]", "if: false, steps: [{run: 'true'}]");
     for id in ["r1", "r2", "r3", "r4"] {
         let run = farm.submit(id, &idle).await;

@@ -168,6 +168,8 @@ impl Farm {
         config.alone = Some(Alone { resources: Some(resources), ..alone });
         config.slots_for_short_jobs = LEASES_FOR_SHORT_JOBS;
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
+        // Only the newest run has a waiting client.
+        config.finished_run_grace_ms = 0;
         // A person's own disk: its owner knows how full it may be.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);

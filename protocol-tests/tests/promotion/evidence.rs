@@ -44,7 +44,10 @@ fn refusal(shop: &Shop, program: impl Into<PathBuf>, words: &str) -> Option<Stri
 #[test]
 fn a_release_outlives_its_run_and_collections() {
     let mut shop = Shop::start(1, 1);
-    shop.write("config.json", r#"{"data_dir": "x", "finished_runs_kept": 1}"#);
+    shop.write(
+        "config.json",
+        r#"{"data_dir": "x", "finished_runs_kept": 1, "finished_run_grace_ms": 0}"#,
+    );
     shop.farm.restart_with(&["--config", "config.json"]);
     shop.write("source/.github/workflows/build.yml", BUILD);
     let [first, _] = ["v1", "v2"].map(|it| shop.release(it));

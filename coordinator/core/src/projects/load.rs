@@ -102,7 +102,9 @@ impl State {
     /// Ended runs that are not kept, `max` at most: those of removed projects and beyond a project's
     /// limit; else, while there are more than `keep` or than there is room for, the oldest of the project
     /// that has most, so that a busy one takes nobody's history away.
-    pub(crate) fn runs_not_kept(&self, keep: usize, max: usize) -> Vec<RunId> {
+    ///
+    /// A run that ended after `ended_by` is exempt from the limits on the number of runs.
+    pub(crate) fn runs_not_kept(&self, keep: usize, max: usize, ended_by: Timestamp) -> Vec<RunId> {
         let beyond = |name: &ProjectName| match self.index.limited.get(name) {
             Some((_, true)) => self.load(name).finished,
             Some((Limits { kept: kept @ 1.., .. }, _)) => {
@@ -110,8 +112,10 @@ impl State {
             }
             Some(_) | None => 0,
         };
-        let limited = self.index.limited.keys();
-        let limited = limited.flat_map(|name| self.finished_of(name).take(beyond(name) as usize));
+        let limited = self.index.limited.iter().flat_map(|(name, (_, is_removed))| {
+            let runs = self.finished_of(name).take(beyond(name) as usize);
+            runs.take_while(move |(ended, _)| *is_removed || *ended <= ended_by)
+        });
         let mut runs: Vec<RunId> = limited.map(|(_, run)| run).take(max).collect();
         let (mut surplus, mut rows) =
             (self.index.finished.len().saturating_sub(keep), self.rows_len());
@@ -129,7 +133,8 @@ impl State {
             && let Some((has, Reverse((ended, run)), at)) = most.pop()
         {
             let is_new = self.now().since_ms(ended) < RUN_NEW_MS;
-            if surplus == 0 && rows <= if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX } {
+            let is_surplus = surplus > 0 && ended <= ended_by;
+            if !is_surplus && rows <= if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX } {
                 break;
             }
             let its = self.run(run).map_or(0, Run::rows);
