@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_core::{Explainer, State, Wait};
+use steading_core::{Explainer, Job, State, Wait};
 use steading_model::JobId;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
 
@@ -14,7 +14,7 @@ use crate::replica::Replica;
 use crate::sessions::Sessions;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Jobs of open runs that are looked at, oldest run first.
+/// Limit on the unfinished jobs that are examined, oldest run first.
 const JOBS_MAX: usize = 20_000;
 
 /// Each reason with by how many looks it leads all others (Boyer and Moore's majority vote). Clones share it.
@@ -49,12 +49,7 @@ impl Waited {
             .kept_back(sessions.short_jobs.slots);
         let (before, mut all, mut said) =
             (self.0.lock().clone(), BTreeMap::new(), HashMap::<String, Arc<str>>::new());
-        for job in state
-            .open_runs()
-            .flat_map(|run| state.jobs_of(run.id))
-            .take(JOBS_MAX)
-            .filter(|it| it.outcome().is_none())
-        {
+        for job in unfinished_jobs(state, JOBS_MAX) {
             let why = explainer
                 .wait(job)
                 .filter(|it| !matches!(it, Wait::Turn { .. }))
@@ -75,5 +70,26 @@ impl Waited {
             all.extend(vote.map(|vote| (job.id, vote)));
         }
         *self.0.lock() = all;
+    }
+}
+
+/// The first `max` unfinished jobs, oldest run first.
+fn unfinished_jobs(state: &State, max: usize) -> impl Iterator<Item = &Job> {
+    let jobs = state.open_runs().flat_map(|run| state.jobs_of(run.id));
+    jobs.filter(|it| it.outcome().is_none()).take(max)
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use steading_core::testkit::Stage;
+
+    use super::*;
+
+    #[test]
+    fn finished_jobs_of_open_runs_do_not_hide_later_jobs() {
+        let mut stage = Stage::default();
+        stage.tell("0s admit R1 a(skipped) b(skipped) c\n0s admit R2 d e");
+        let jobs = unfinished_jobs(&stage.state, 2).map(|job| job.id.counter());
+        assert_eq!(Vec::from_iter(jobs), [3, 4]);
     }
 }
