@@ -38,6 +38,10 @@ const READS_AT_ONCE: usize = 32;
 /// Most paths remembered as marked; beyond it all are forgotten, and marked once more.
 const MARKED_MAX: usize = 100_000;
 
+/// The sizes of entries, by path and write time. A key that is removed and saved again has a new
+/// write time, so its size is read again.
+type Sizes = HashMap<(String, SystemTime), u64>;
+
 /// What is to be done.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Due(Arc<Mutex<Inner>>);
@@ -104,46 +108,47 @@ pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> 
 }
 
 impl Caches {
-    /// Removes what is unread since long, then what was not read for longest until the rest fits.
-    /// `sizes`: what is known of earlier sweeps.
+    /// Removes entries that have been unread for too long, then the least recently read entries
+    /// until the rest fit. `sizes` caches the sizes of entries between sweeps.
     pub(super) async fn sweep(
         &self,
         project: &str,
         now: SystemTime,
         bytes_max: u64,
-        sizes: &mut HashMap<String, u64>,
+        sizes: &mut Sizes,
     ) -> Result<(), OriginError> {
         let folder = [FOLDER, project];
-        let mut used: BTreeMap<String, (SystemTime, bool)> = BTreeMap::new();
+        // For each key: its last use, and when its entry was written.
+        let mut used: BTreeMap<String, (SystemTime, Option<SystemTime>)> = BTreeMap::new();
         for Listed { name, written } in self.objects.list_objects(&folder).await? {
             let (key, is_entry) = match name.strip_suffix(ENTRY) {
                 Some(key) => (key, true),
                 None => (name.trim_end_matches(READ), false),
             };
-            let known = used.entry(key.to_owned()).or_insert((written, is_entry));
-            *known = (known.0.max(written), known.1 || is_entry);
+            let known = used.entry(key.to_owned()).or_insert((written, None));
+            *known = (known.0.max(written), known.1.or(is_entry.then_some(written)));
         }
         let is_old = |at: SystemTime| now.duration_since(at).is_ok_and(|age| age > UNREAD_MAX);
-        let mut oldest: Vec<(SystemTime, String)> = Vec::new();
-        for (key, (at, is_entry)) in used {
-            match is_entry && !is_old(at) {
-                true => oldest.push((at, key)),
-                false => self.remove(project, &key).await?,
+        let mut oldest: Vec<(SystemTime, String, SystemTime)> = Vec::new();
+        for (key, (at, saved)) in used {
+            match saved.filter(|_| !is_old(at)) {
+                Some(saved) => oldest.push((at, key, saved)),
+                None => self.remove(project, &key).await?,
             }
         }
         oldest.sort();
-        let paths = oldest.iter().map(|(_, key)| format!("{project}/{key}"));
-        let paths: Vec<_> = paths.map(|path| (sizes.get(&path).copied(), path)).collect();
+        let entries = oldest.iter().map(|(_, key, saved)| (format!("{project}/{key}"), *saved));
+        let paths: Vec<_> = entries.map(|entry| (sizes.get(&entry).copied(), entry.0)).collect();
         let sized = stream::iter(paths).map(|(known, path)| self.sized(path, known));
         let found: Vec<(String, u64)> = sized.buffered(READS_AT_ONCE).try_collect().await?;
         let mut total = found.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
-        sizes.retain(|path, _| !path.starts_with(&format!("{project}/")));
-        for ((_, key), (path, size)) in oldest.into_iter().zip(found) {
+        sizes.retain(|(path, _), _| !path.starts_with(&format!("{project}/")));
+        for ((_, key, saved), (path, size)) in oldest.into_iter().zip(found) {
             if total > bytes_max {
                 total = total.saturating_sub(size);
                 self.remove(project, &key).await?;
             } else {
-                sizes.insert(path, size);
+                sizes.insert((path, saved), size);
             }
         }
         Ok(())

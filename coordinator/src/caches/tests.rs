@@ -9,7 +9,7 @@ use super::*;
 struct Farm {
     caches: Caches,
     store: Store,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Farm {
@@ -20,7 +20,7 @@ impl Farm {
         let actions = ActionCache::open(&store).unwrap();
         let objects = Origin::directory(&dir.path().join("objects")).unwrap();
         let caches = Caches::new(objects, Front::new(store.clone(), actions, None));
-        Self { caches, store, _dir: dir }
+        Self { caches, store, dir }
     }
 
     async fn save(&self, scope: &Scope, key: &str, content: &str) -> bool {
@@ -145,4 +145,30 @@ async fn what_is_unread_goes_and_what_is_too_much_least_recently_read_first() {
     farm.caches.sweep("c1.p", later, 2 * ENTRY_BYTES_MIN, &mut sizes).await.unwrap();
     assert_eq!(farm.find(&main, &["a"]).await, None);
     assert_eq!(farm.caches.objects.list_objects(&[FOLDER]).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn a_key_that_is_forgotten_and_saved_again_counts_with_its_new_size() {
+    let farm = Farm::start();
+    let (main, mut sizes) = (on("p", "refs/heads/main", ""), HashMap::new());
+    let mut sweep =
+        async || farm.caches.sweep("c1.p", SystemTime::now(), ENTRY_BYTES_MIN, &mut sizes).await;
+    assert!(farm.save(&main, "k", "small").await);
+    backdate(&farm.dir.path().join("objects"));
+    sweep().await.unwrap();
+    assert_eq!(farm.caches.forget(main.space, "k", true).await.unwrap(), 1);
+    assert!(farm.save(&main, "k", &"x".repeat(ENTRY_BYTES_MIN as usize + 1)).await);
+    sweep().await.unwrap();
+    assert_eq!(farm.find(&main, &["k"]).await, None, "the entry exceeds the quota");
+}
+
+/// Makes all files below `path` a minute old, because file times are too coarse for a quick test.
+fn backdate(path: &std::path::Path) {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.for_each(|entry| backdate(&entry.unwrap().path())),
+        Err(_) => {
+            let earlier = SystemTime::now() - Duration::from_secs(60);
+            std::fs::File::open(path).unwrap().set_modified(earlier).unwrap();
+        }
+    }
 }
