@@ -95,7 +95,7 @@ impl Ca {
     /// The files cannot be read, or key and certificate do not belong together.
     pub(crate) fn given(certificate: &Path, key: &Path, cluster: &str) -> anyhow::Result<Self> {
         let read = |path: &Path| {
-            std::fs::read_to_string(path)
+            steading_base::read_text_file(path)
                 .with_context(|| format!("cannot read `{}`", path.display()))
         };
         Self::from_pem(&read(key)?, &read(certificate)?, cluster)

@@ -235,10 +235,10 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
     let idle_ms = args.idle.map(|it| duration_ms(&it, 0, "90s or 5m")).transpose()?;
     let key = match &args.key {
         Some(file) if file.as_os_str() == "-" => {
-            std::io::read_to_string(std::io::stdin()).context("cannot read the key from stdin")
+            steading_base::read_text(std::io::stdin()).context("cannot read the key from stdin")
         }
         // It may be the token itself.
-        Some(file) => std::fs::read_to_string(file).context("cannot read the `--key` file"),
+        Some(file) => steading_base::read_text_file(file).context("cannot read the `--key` file"),
         None => Ok(String::new()),
     };
     let key = key.map_err(Failure::Usage)?;

@@ -71,7 +71,7 @@ impl Context {
     /// [`Failure::Usage`] where it cannot be read, or holds something else.
     pub fn load(path: &Path) -> Result<Self, Failure> {
         let read = || -> anyhow::Result<Self> {
-            let mut context: Self = serde_json::from_slice(&std::fs::read(path)?)?;
+            let mut context: Self = serde_json::from_str(&steading_base::read_text_file(path)?)?;
             if let (Some(identity), Some(folder)) = (&mut context.identity, path.parent()) {
                 *identity = folder.join(&identity);
             }

@@ -18,9 +18,9 @@ pub fn run(args: &args::Expr) -> Result<Ended, Failure> {
         None => Map::new(),
         Some(path) => {
             let shown = path.display();
-            let bytes = std::fs::read(path)
+            let text = steading_base::read_text_file(path)
                 .map_err(|error| Failure::usage(format!("cannot read `{shown}`: {error}")))?;
-            given::json_object(&format!("`{shown}`"), &bytes)?
+            given::json_object(&format!("`{shown}`"), text.as_bytes())?
         }
     };
     let answer = evaluate(&args.expression, &contexts)?;

@@ -87,7 +87,7 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
         return Ok(token.trim().to_owned());
     }
     if let Some(file) = variable("STEADING_ID_TOKEN_FILE").map(PathBuf::from) {
-        let read = std::fs::read_to_string(&file);
+        let read = steading_base::read_text_file(&file);
         return Ok(read
             .with_context(|| format!("cannot read `{}`", file.display()))?
             .trim()

@@ -27,6 +27,17 @@ fn a_bad_pipeline_is_refused_with_its_place() {
 }
 
 #[test]
+fn files_that_users_write_may_start_with_a_byte_order_mark() {
+    let place = Place::empty();
+    place.write("contexts.json", "\u{feff}{\"vars\": {\"A\": \"found\"}}");
+    place.run(&["expr", "vars.A", "--contexts", "contexts.json"]).ended(0).said("found");
+    // The error is about a value, so the file was parsed.
+    place.write("config.json", "\u{feff}{\"segment_bytes\": 1}");
+    let words = ["coordinator", "--config", "config.json", "--data-dir", "d", "--listen", "unix:s"];
+    place.run(&words).said("invalid `segment_bytes`");
+}
+
+#[test]
 fn a_pipeline_that_is_too_large_or_not_there_is_refused() {
     let place = Place::empty();
     place.write("big.yml", vec![b'#'; 2 << 20]);

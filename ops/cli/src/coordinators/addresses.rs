@@ -51,7 +51,7 @@ pub(super) fn note(context: &Path, members: &[v1::ClusterMember]) {
 
 fn update(context: &Path, members: &[v1::ClusterMember]) -> anyhow::Result<()> {
     let (present, path) = (present(members, true), context.canonicalize()?);
-    let mut file: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    let mut file: Value = serde_json::from_str(&steading_base::read_text_file(&path)?)?;
     let Some(Value::Array(listed)) = file.get_mut("coordinators") else { return Ok(()) };
     let has_left = |it: &Value| members.iter().any(|member| *it == *member.endpoint);
     let is_present = |it: &Value| present.iter().any(|endpoint| it == endpoint);

@@ -161,9 +161,9 @@ pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<boo
 /// Its name is not told: it may be the token itself.
 fn token(file: &Path) -> Result<String, Failure> {
     let text = if file.as_os_str() == "-" {
-        std::io::read_to_string(std::io::stdin())
+        steading_base::read_text(std::io::stdin())
     } else {
-        std::fs::read_to_string(file)
+        steading_base::read_text_file(file)
     };
     let text = text.context("cannot read the `--token-file` file").map_err(Failure::Usage)?;
     if text.trim().is_empty() {

@@ -19,7 +19,7 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
             v1::SetWebhookRequest { project, name, ..Default::default() }
         }
         NotifyVerb::Add { name, url, on, refs, body } => {
-            let url = if url == "-" { std::io::read_to_string(std::io::stdin())? } else { url };
+            let url = if url == "-" { steading_base::read_text(std::io::stdin())? } else { url };
             if url.trim().is_empty() {
                 return Err(Failure::usage("the webhook URL is empty"));
             }

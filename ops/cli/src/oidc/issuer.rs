@@ -186,7 +186,7 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
         let keys = match it.keys_expire_ms {
             Some(ms) => format!("valid until {} UTC", text::date(ms)),
             None if it.keys_pinned => "pinned".to_owned(),
-            None => "never refreshed".to_owned(),
+            None => "no expiry".to_owned(),
         };
         rows.push(row([&name, &it.client, &it.url, &claims.join(" "), &it.audience, &keys]));
     }
@@ -201,7 +201,7 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
 /// The issuer's keys: from the file, or as OpenID Connect Discovery finds them.
 async fn jwks(url: &str, file: Option<&Path>) -> anyhow::Result<String> {
     if let Some(file) = file {
-        let read = std::fs::read_to_string(file);
+        let read = steading_base::read_text_file(file);
         return read.with_context(|| format!("cannot read `{}`", file.display()));
     }
     steading_coordinator::fetch_jwks(url).await.with_context(|| {

@@ -155,7 +155,7 @@ async fn apply(
 }
 
 fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
-    let text = std::fs::read_to_string(file).map_err(|it| it.to_string())?;
+    let text = steading_base::read_text_file(file).map_err(|it| it.to_string())?;
     let all = match steading_pipeline::yaml_texts(&text)? {
         Value::Array(all) => all,
         one => vec![one],

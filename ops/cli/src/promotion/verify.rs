@@ -251,6 +251,6 @@ fn envelopes(args: &Verify) -> anyhow::Result<String> {
 
 fn read(file: &Path) -> anyhow::Result<String> {
     let text = std::fs::File::open(file)
-        .and_then(|it| std::io::read_to_string(std::io::Read::take(it, FILE_BYTES_MAX)));
+        .and_then(|it| steading_base::read_text(std::io::Read::take(it, FILE_BYTES_MAX)));
     text.with_context(|| format!("cannot read `{}`", file.display()))
 }
