@@ -98,6 +98,9 @@ impl State {
     }
 
     /// Replaces the keys of all issuers with this URL, at an admin's request.
+    ///
+    /// Keys without an expiry do not get one. An issuer from release 0.2.0 may be unreachable for
+    /// the coordinators, so nothing would renew its keys.
     pub(crate) fn set_issuer_keys(
         &mut self,
         turn: &Turn,
@@ -105,7 +108,7 @@ impl State {
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        self.replace_issuer_keys(turn, keys, |it| it.url == url)
+        self.replace_issuer_keys(keys, |it| it.url == url, |it| it.refreshed.map(|_| turn.now))
     }
 
     /// Replaces the keys of the issuers with this URL that are not pinned.
@@ -116,19 +119,17 @@ impl State {
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTEENTH)?;
-        self.replace_issuer_keys(turn, keys, |it| it.url == url && !it.pinned)
+        self.replace_issuer_keys(keys, |it| it.url == url && !it.pinned, |_| Some(turn.now))
     }
 
     fn replace_issuer_keys(
         &mut self,
-        turn: &Turn,
         keys: &[PublicKey],
         is_selected: impl Fn(&Issuer) -> bool,
+        refreshed: impl Fn(&Issuer) -> Option<Timestamp>,
     ) -> Result<(), Rejection> {
-        let now = self.is_at(LEVEL_FOURTEENTH).then_some(turn.now);
         let changed = self.issuers().filter(|(_, it)| is_selected(it)).filter_map(|(name, old)| {
-            let refreshed = now.filter(|_| !old.pinned);
-            let new = Issuer { keys: keys.to_vec(), refreshed, ..old.clone() };
+            let new = Issuer { keys: keys.to_vec(), refreshed: refreshed(old), ..old.clone() };
             (new != *old).then(|| (name.to_owned(), new))
         });
         let changed = Vec::from_iter(changed);

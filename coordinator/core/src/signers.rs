@@ -58,8 +58,8 @@ pub struct Issuer {
     pub by: Principal,
     /// An admin supplied the keys in a file, so they are not refreshed and do not expire.
     pub pinned: bool,
-    /// When the keys were last known to be current. Absent if they are pinned, or if they have not
-    /// been refreshed since feature level 14. Such keys do not expire.
+    /// When the keys were last known to be current. Absent if they are pinned, or if the issuer was
+    /// added below feature level 14 and no leader has reached it since. Such keys do not expire.
     pub refreshed: Option<Timestamp>,
 }
 

@@ -85,6 +85,20 @@ fn a_refresh_renews_keys_for_a_day_and_leaves_pinned_keys_alone() {
     }
 }
 
+#[test]
+fn a_manual_refresh_extends_an_expiry_but_does_not_create_one() {
+    let (mut stage, now) = (Stage::at_level(14), Timestamp::from_ms(HOUR_MS));
+    for (name, refreshed) in [("expiring", Some(now)), ("upgraded", None)] {
+        let issuer = Some(Issuer { refreshed, ..issuer("https://a") });
+        stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();
+    }
+    let refresh = Proposal::SetIssuerKeys { url: "https://a".into(), keys: vec![key("new")] };
+    stage.apply(Timestamp::from_ms(2 * HOUR_MS), refresh).unwrap();
+    let keys = stage.state.issuers().map(|(_, it)| (&*it.keys[0].id, it.keys_expire()));
+    let expiry = Timestamp::from_ms(26 * HOUR_MS);
+    assert_eq!(Vec::from_iter(keys), [("new", Some(expiry)), ("new", None)]);
+}
+
 fn key(id: &str) -> PublicKey {
     PublicKey { id: id.into(), modulus: vec![1], exponent: vec![3] }
 }
