@@ -40,7 +40,7 @@ pub(crate) enum Offered {
 #[derive(Default)]
 struct Secrets {
     values: BTreeMap<String, String>,
-    /// The names in `values` that are declared safe to use in a repeated job.
+    /// The names in `values` that do not count as side effects.
     repeatable: Vec<String>,
 }
 
@@ -132,6 +132,12 @@ impl Offers {
             let repeatable = state.run(run).into_iter().flat_map(|it| state.repeatable_secrets(it));
             let repeatable = repeatable.filter(|name| !is_own(name));
             let repeatable = Vec::from_iter(repeatable.filter_map(|it| secrets.get(it)));
+            // The forge token is no credential under another name either, unless its value is also
+            // stored as another secret.
+            let is_token = |name: &str| name.eq_ignore_ascii_case(TOKEN);
+            let token = secrets.iter().find(|(name, _)| is_token(name)).map(|(_, value)| value);
+            let token =
+                token.filter(|token| secrets.values().filter(|it| it == token).count() == 1);
             let mut secrets =
                 spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?;
             // The environment's are the strongest, and no caller has to pass them on, as on GitHub.
@@ -152,7 +158,9 @@ impl Offers {
                 secrets.retain(|other, _| !other.eq_ignore_ascii_case(name));
                 secrets.insert(name.to_owned(), value.map_err(lost)?);
             }
-            let repeatable = secrets.iter().filter(|(_, value)| repeatable.contains(value));
+            let repeatable = secrets.iter().filter(|(name, value)| {
+                repeatable.contains(value) || token == Some(*value) && !is_token(name)
+            });
             let repeatable = repeatable.map(|(name, _)| name.clone()).collect();
             Ok((bytes, Secrets { values: secrets, repeatable }))
         });

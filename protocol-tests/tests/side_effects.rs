@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::process::Command;
 
 use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::Cluster;
@@ -30,6 +31,11 @@ const JOBS: &[(&str, &str, bool)] = &[
         "x-steading: {repeatable: true}, env: {T: '${{ secrets.PUBLISH }}'}, steps: [run: 'WORK']",
         true,
     ),
+    (
+        "setup",
+        "permissions: {checks: write}, steps: [uses: actions/setup-tool@v1, run: 'WORK']",
+        true,
+    ),
     ("step_env", "steps: [{run: 'WORK', env: {T: '${{ secrets.PUBLISH }}'}}]", false),
     ("job_env", "env: {T: '${{ secrets.PUBLISH }}'}, steps: [run: 'WORK']", false),
     ("after", "steps: [run: ': ${{ fromJSON(secrets.PUBLISH).key }}', run: 'WORK']", false),
@@ -48,7 +54,8 @@ runs: {using: composite, steps: [{shell: sh, run: ': ${{ inputs.token }}; WORK'}
 #[test]
 fn a_lost_job_is_retried_only_until_a_step_with_a_credential_starts() {
     let farm = farm_with_secrets();
-    let start_agent = || farm.start_agent("a0", JOBS.len(), &["--actions", "*=/"]);
+    let mirror = format!("*={}", mirror_with_setup_action(&farm).display());
+    let start_agent = || farm.start_agent("a0", JOBS.len(), &["--actions", &mirror]);
     let agent = start_agent();
     let run = farm.submit(&project(&farm, JOBS.iter().map(|(name, body, _)| (*name, *body))));
     wait_for_lines(&farm.farm().dir().join("started"), JOBS.len());
@@ -118,6 +125,41 @@ fn an_agent_with_a_preemption_notice_returns_a_job_instead_of_starting_its_side_
 }
 
 #[test]
+fn a_renamed_forge_token_is_no_credential_unless_another_secret_has_its_value() {
+    let farm = farm_with_secrets();
+    let called = "on: {workflow_call: {inputs: {name: {type: string}}, secrets: {token: {}}}}
+jobs: {inner: {runs-on: ubuntu-latest, steps: [{run: 'GITHUB_JOB=${{ inputs.name }}; WORK', \
+        env: {T: '${{ secrets.token }}'}}]}}";
+    let dir = farm.farm().dir().display().to_string();
+    let called = called.replace("WORK", WORK).replace("DIR", &dir);
+    let submit = |name: &str, secret: &str| {
+        let workflow = format!(
+            "on: push\njobs: {{call: {{uses: ./.github/workflows/called.yml, \
+             with: {{name: {name}}}, secrets: {{token: '${{{{ secrets.{secret} }}}}'}}}}}}"
+        );
+        let files = [(".github/workflows/called.yml", &*called)];
+        farm.submit(&farm.farm().project(name, &workflow, &files))
+    };
+    let (agent, started) = (farm.start_agent("a0", 2, &[]), farm.farm().dir().join("started"));
+    let renamed = submit("renamed", "GITHUB_TOKEN");
+    wait_for_lines(&started, 1);
+    agent.kill_9();
+    let agent = farm.start_agent("a0", 2, &[]);
+    wait_for_lines(&started, 2);
+    farm.stead(&["cancel", &renamed]);
+
+    std::fs::write(farm.farm().dir().join("value"), "forge-token").expect("write the secret");
+    farm.output(&["secret", "set", "RELEASE_TOKEN", "--from-file", "value"]);
+    let copied = submit("copied", "RELEASE_TOKEN");
+    wait_for_lines(&started, 3);
+    agent.kill_9();
+    let _agent = farm.start_agent("a0", 2, &[]);
+    farm.farm().shared_file("go");
+    assert_eq!(farm.watch(&copied).finish().0, Some(3), "{}", farm.logs());
+    assert_eq!(wait_for_lines(&started, 3), ["renamed", "renamed", "copied"]);
+}
+
+#[test]
 fn a_job_without_permissions_gets_no_token() {
     let farm = farm_with_secrets();
     let _agent = farm.start_agent("a0", 2, &[]);
@@ -152,6 +194,21 @@ fn project<'a>(farm: &Cluster, jobs: impl IntoIterator<Item = (&'a str, &'a str)
     let job = |(name, body)| format!("  {name}: {{runs-on: ubuntu-latest, {body}}}\n");
     let workflow = format!("on: push\njobs:\n{}", String::from_iter(jobs.into_iter().map(job)));
     farm.farm().project("shop", &expand(&workflow), &[("publish/action.yml", &expand(ACTION))])
+}
+
+/// A directory with `actions/setup-tool@v1`, which takes the forge token by default.
+fn mirror_with_setup_action(farm: &Cluster) -> PathBuf {
+    let action = "inputs: {token: {default: '${{ github.token }}'}}
+runs: {using: node20, main: main.js}";
+    let files = [("action.yml", action), ("main.js", "")];
+    let repository = farm.farm().project("mirror/actions/setup-tool", "", &files);
+    for command in ["init -q", "add .", "commit -qm setup", "tag v1"] {
+        let mut git = Command::new("git");
+        git.args(["-c", "user.name=test", "-c", "user.email=test@example.com"]);
+        let status = git.args(command.split(' ')).current_dir(&repository).status();
+        assert!(status.expect("git runs").success());
+    }
+    farm.farm().dir().join("mirror")
 }
 
 /// How many times each job has started `WORK`.

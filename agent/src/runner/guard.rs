@@ -33,7 +33,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// `repeatable` names the secrets that are declared safe to use in a repeated job.
+    /// `repeatable` names the secrets that do not count as side effects.
     pub(crate) fn new(
         spec: &JobSpec,
         secrets: &BTreeMap<String, String>,
@@ -46,11 +46,7 @@ impl Guard {
         }
         let given = || secrets.iter().filter(|(_, value)| !value.is_empty());
         let token = given().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
-        // A calling job can pass the token on under another name.
-        let is_token = |value: &String| token.is_some_and(|(_, token)| token == value);
-        let guarded = given()
-            .filter(|(name, value)| is_credential(name) && !is_token(value))
-            .filter(|(name, _)| !repeatable.contains(name));
+        let guarded = given().filter(|(name, _)| is_credential(name) && !repeatable.contains(name));
         let guarded = Vec::from_iter(guarded.map(|(name, _)| name));
         let has_guarded = |read: &dyn Fn() -> SecretNames| {
             let read = (!guarded.is_empty()).then(read);
@@ -95,7 +91,8 @@ pub(super) async fn wait_for_record<'a>(
 ) -> Result<(), StepEnd> {
     let Work { state, host, given, cancel, .. } = work;
     let guard = host.guard;
-    let has_token = guard.write_token.as_deref().is_some_and(|token| {
+    let token = guard.write_token.as_deref().filter(|_| !given.step.is_setup_action());
+    let has_token = token.is_some_and(|token| {
         given.env.values().any(|it| it.contains(token)) || texts.any(|it| it.contains(token))
     });
     let has_credential = has_token || guard.steps.contains(state.step_id(&given.step.id));

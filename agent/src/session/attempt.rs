@@ -93,6 +93,11 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     let Some(mut place) = taken else {
         return give_back(agent, held, FailureClass::AgentLost).await;
     };
+    if offer.repetition() == v1::Repetition::Never {
+        // A shutdown must also wait for a deployment that is still pulling its images, because the
+        // deployment's steps would start and then be cut off.
+        held.signals.unrepeatable.cancel();
+    }
     if !held.begin() {
         // Given back meanwhile, together with others.
         place.give();

@@ -107,11 +107,7 @@ impl Held {
                 let (signals, leaving) = (self.signals.clone(), self.leaving.clone());
                 Guard::new(&job.spec, &job.secrets, &job.repeatable_secrets, signals, leaving)
             }
-            v1::Repetition::Never => {
-                self.signals.unrepeatable.cancel();
-                Guard::default()
-            }
-            v1::Repetition::Unspecified => Guard::default(),
+            v1::Repetition::Never | v1::Repetition::Unspecified => Guard::default(),
         }
     }
 

@@ -65,6 +65,15 @@ impl StepSpec {
         }
     }
 
+    /// Whether the step uses one of GitHub's `actions/setup-*` actions. Most build jobs have such a
+    /// step. It takes the forge token by default, and uses the token only to download a tool.
+    pub fn is_setup_action(&self) -> bool {
+        let StepKind::Uses { action, .. } = &self.kind else { return false };
+        let Ok(ActionReference::Remote(action)) = action.parse() else { return false };
+        action.owner.eq_ignore_ascii_case("actions")
+            && action.repo.to_ascii_lowercase().starts_with("setup-")
+    }
+
     /// The secrets that the step's own script, inputs and `env` read.
     pub fn secrets_read(&self) -> SecretNames {
         SecretNames::read_by(&(&self.kind, &self.env))

@@ -61,7 +61,7 @@ pub struct Drain {
     /// Time to let running jobs finish, such as 90s, 30m or 2h, or `none` for no limit
     ///
     /// At the deadline, remaining jobs are stopped and rescheduled on other agents. Deployment jobs
-    /// (jobs with an `environment`) fail instead of being rescheduled.
+    /// and jobs that have started a step with side effects fail instead.
     #[arg(long, value_name = "DURATION", default_value = "1h")]
     pub deadline: String,
     /// Stop running jobs immediately instead of waiting for the deadline
