@@ -81,7 +81,7 @@ impl Team {
             );
         }
         let team = Self { _coordinator: farm.coordinator(), farm, project };
-        team.stead(&["project", "add", "default"]);
+        team.stead(&["project", "add", "default", "--own-results", "shared"]);
         team.stead(&["grant", "add", "local", "run", "--vouch", "--project", "default"]);
         team
     }

@@ -7,7 +7,7 @@ use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::effect::Rejection;
-use crate::level::{LEVEL_FIRST, LEVEL_THIRD};
+use crate::level::{LEVEL_FIRST, LEVEL_FOURTEENTH, LEVEL_THIRD};
 use crate::limits::{REPLICAS_MAX, at_most, one_more};
 use crate::members::Replica;
 use crate::state::{State, Turn};
@@ -66,16 +66,19 @@ impl State {
         self.replicas().filter(|replica| !replica.removed)
     }
 
-    /// Only ever raised, and to what everybody knows.
+    /// Raises the feature level, which every coordinator must support, and migrates the rows.
     pub(crate) fn set_feature_level(&mut self, turn: &Turn, level: u32) -> Result<(), Rejection> {
         let known = self.feature_level_known().unwrap_or(u32::MAX);
         if level <= self.feature_level() || (level > known && !has_bug!(RaiseLevelEarly)) {
             return Err(Rejection::FeatureLevel { level, current: self.feature_level() });
         }
-        let had_projects = self.is_at(LEVEL_THIRD);
+        let newly_reached = self.feature_level() + 1..=level;
         self.meta.level = level;
-        if self.is_at(LEVEL_THIRD) && !had_projects {
+        if newly_reached.contains(&LEVEL_THIRD) {
             self.begin_projects(turn);
+        }
+        if newly_reached.contains(&LEVEL_FOURTEENTH) {
+            self.stop_sharing_results();
         }
         self.meta.upgraded.take_if(|_| level == known);
         self.begin_chain();

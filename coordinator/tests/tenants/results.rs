@@ -22,6 +22,13 @@ impl Runs {
         let farm = Farm::start_group().await;
         let (ci, ada) = (farm.client("ci").await, farm.client("ada").await);
         farm.grant("ci", "web", v1::Right::Run, true).await;
+        farm.grant("*", "*", v1::Right::Run, false).await;
+        let shared = v1::ChangeProjectRequest {
+            name: "web".into(),
+            own_apart: Some(false),
+            ..Default::default()
+        };
+        ProjectsClient::new(farm.here()).change_project(shared).await.unwrap();
         let main = farm.work(&ci, request("web"), "main").await;
         let own = farm.work(&ada, request("web"), "own").await;
         let foreign = v1::SubmitRequest { trust_max: v1::Trust::Foreign.into(), ..request("web") };

@@ -1,8 +1,8 @@
 //! Projects: made, changed, removed; who may do what in them (`grants`), their secrets and variables
 //! (`values`), and how much of the farm each may have (`load`).
 //!
-//! All of it is of the third feature level. Before that a project is a name that runs have, and
-//! everybody may run everything; so it stays when the level is raised, until somebody closes the farm.
+//! Projects exist from feature level 3. Below that level, a project is only a name on a run, and
+//! every client may run everything. An upgraded farm keeps that permission until an admin removes it.
 
 mod grants;
 mod load;
@@ -15,7 +15,7 @@ use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PAT
 use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp, Trust};
 
 use crate::effect::Rejection;
-use crate::level::{LEVEL_SIXTH, LEVEL_THIRD};
+use crate::level::{LEVEL_FOURTEENTH, LEVEL_SIXTH, LEVEL_THIRD};
 use crate::limits::{PROJECTS_MAX, at_most, one_more_kept};
 use crate::proposal::NewRun;
 use crate::state::{State, Turn};
@@ -48,7 +48,7 @@ impl State {
         is_own && self.project(&run.request.project).is_some_and(|project| !project.own_apart)
     }
 
-    /// The level has come: each name that a run has, or had lately, is a project, and everybody keeps their rights.
+    /// Creates a project for each name that a recent run has used, and adds the initial grant.
     pub(crate) fn begin_projects(&mut self, turn: &Turn) {
         let mut names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
         for ((_, name, _), _) in self.usage.iter().rev() {
@@ -59,7 +59,17 @@ impl State {
         for name in names.into_iter().filter(|name| !name.is_scope()) {
             self.make_project(turn, name);
         }
-        self.let_everybody_run(turn);
+        self.add_initial_grant(turn);
+    }
+
+    /// Moves every project to `--own-results apart`, the default from level 14 on.
+    ///
+    /// Rows of earlier levels do not record whether `shared` was chosen or merely the default. The
+    /// safe reading costs only cache hits.
+    pub(crate) fn stop_sharing_results(&mut self) {
+        for project in Vec::from_iter(self.projects().filter(|it| !it.own_apart).cloned()) {
+            self.set_project(&project.name.clone(), Some(Project { own_apart: true, ..project }));
+        }
     }
 
     /// Makes the project where there is none.
@@ -224,7 +234,8 @@ impl State {
     fn make_project(&mut self, Turn { now, .. }: &Turn, name: ProjectName) {
         self.meta.counters.project += 1;
         let row = new_project(ProjectId::from_counter(self.meta.counters.project), &name, *now);
-        self.set_project(&name, Some(row));
+        let own_apart = self.is_at(LEVEL_FOURTEENTH);
+        self.set_project(&name, Some(Project { own_apart, ..row }));
     }
 
     /// What it cost stays, under its number.

@@ -99,7 +99,7 @@ pub struct Settings {
     /// Whether to run pull requests from forks [initially: ask]
     #[arg(long, value_name = "POLICY")]
     pub forks: Option<Forks>,
-    /// Whether trusted runs reuse step results that regular runs cached [initially: shared]
+    /// Whether trusted runs reuse step results that regular runs cached [initially: apart]
     ///
     /// See --trusted-ref for which runs are trusted. All other runs are regular runs, except
     /// untrusted runs such as pull requests from forks. Only the results of steps that ran in the
@@ -135,7 +135,8 @@ pub enum Forks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OwnResults {
-    /// Share results, so that a merge reuses what its pull request built
+    /// Share results, so that a merge reuses what its pull request built; every user with the `run`
+    /// permission can then influence what trusted runs build
     Shared,
     /// Keep results separate per ref, so that regular runs cannot influence what trusted runs build
     Apart,
@@ -189,8 +190,9 @@ pub enum GrantVerb {
     },
     /// Remove a grant
     ///
-    /// A new farm lets every user run workflows in every project. To require explicit grants,
-    /// remove that default grant, whose client name and project are both '*'.
+    /// A new farm lets every user run workflows in the project `default`. To require explicit
+    /// grants, remove the grant for '*' (every client). With `--project '*'`, the command removes
+    /// both that initial grant and the grant for all projects.
     #[command(after_help = examples![
         "stead grant remove ada --project web",
         "# Require explicit grants on the whole farm",
