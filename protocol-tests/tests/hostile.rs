@@ -83,6 +83,7 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     });
     let runtime: &'static _ = Box::leak(Box::new(runtime.build().unwrap()));
     let token = farm.token(&["--role", "client", "--name", "mallory"]);
+    farm.stead(&["grant", "add", "mallory", "run", "--project", "*"]);
     let token = token.parse::<JoinToken>().unwrap();
     let endpoint = farm.endpoint(farm.leader());
     let home = dir.join("mallory");

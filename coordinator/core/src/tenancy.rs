@@ -98,6 +98,9 @@ record! { ProjectChange {
 /// Stands for every name, and for every project.
 pub const ANY: &str = "*";
 
+/// The project of a run that names none.
+pub const PROJECT_DEFAULT: &str = "default";
+
 /// Names a grant: principal and project, of which each may be [`ANY`].
 pub type GrantKey = (String, String);
 

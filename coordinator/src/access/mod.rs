@@ -130,8 +130,8 @@ pub(crate) fn run<'a>(
     Ok((row, check(state, caller, &row.definition.request.project, rights, right)?))
 }
 
-/// Lets the caller run something in a project, which is made where there is none and they may run in
-/// all. Only the leader can make one.
+/// Checks that the caller has `run` in a project. If the project does not exist but a grant would
+/// give the caller `run` in it, the project is created. Only the leader can create a project.
 ///
 /// # Errors
 ///
@@ -143,7 +143,7 @@ pub(crate) async fn open(
 ) -> Result<Permit, Status> {
     let state = settled(replica).await;
     if has_projects(&state) && state.project(project).is_none() {
-        if rights(&state, caller, ANY).is_some_and(|it| it.right >= Right::Run) {
+        if rights(&state, caller, project.as_str()).is_some_and(|it| it.right >= Right::Run) {
             replica.propose(Proposal::OpenProject { name: project.clone() }).await?;
             return permit(&replica.view(), caller, project, Right::Run);
         }

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use steading_core::{ANY, NewValue, Project, ProjectChange, Proposal, Rights, State, ValueKind};
+use steading_core::{
+    ANY, NewValue, PROJECT_DEFAULT, Project, ProjectChange, Proposal, Rights, State, ValueKind,
+};
 use steading_model::limits::VALUE_BYTES_MAX;
 use steading_model::{ProjectName, Right, Role};
 use steading_proto::v1;
@@ -129,7 +131,7 @@ impl Projects for ProjectsService {
         &self,
         request: Request<v1::SetGrantRequest>,
     ) -> Answer<v1::SetGrantResponse> {
-        let (caller, state) = self.current(&request).await?;
+        let (caller, mut state) = self.current(&request).await?;
         let request = request.into_inner();
         let rights = request.right().to_model().map(|right| Rights { right, vouch: request.vouch });
         if rights.is_none() && request.right != 0 {
@@ -138,6 +140,11 @@ impl Projects for ProjectsService {
             ));
         }
         let v1::SetGrantRequest { client, project: of, dry_run, .. } = request;
+        if of == PROJECT_DEFAULT && state.is_open() && manages(&state, &caller, ANY) {
+            // A new farm has a grant for this project before the first run creates the project.
+            access::open(&self.replica, &caller, &name(&of)?).await?;
+            state = self.replica.view();
+        }
         let project = match of.as_str() {
             ANY if manages(&state, &caller, ANY) => None,
             ANY => {
@@ -149,7 +156,8 @@ impl Projects for ProjectsService {
                 Some(access::permit(&state, &caller, &name(one)?, Right::Manage)?.project()?.key())
             }
         };
-        let existed = state.grant_of(&client, &of).is_some();
+        let existed = state.grant_of(&client, &of).is_some()
+            || client == ANY && of == ANY && state.has_initial_default_grant();
         let name_is_new = client != ANY
             && !auth::is_reserved(&client)
             && state.issuers().all(|(_, issuer)| issuer.client != client)
@@ -218,11 +226,10 @@ impl Projects for ProjectsService {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
-        let is_open = state.rights(ANY, ANY).is_some_and(|it| it.right >= Right::Run);
         let project_is_new = state.project(&of).is_none();
         // A new project has no environment.
         let may_be_first = request.value.is_some() && !request.name.contains('/');
-        if may_be_first && is_open && manages(&state, &caller, ANY) {
+        if may_be_first && state.is_open() && manages(&state, &caller, ANY) {
             // The first secret may come before the first run. Where projects are made on purpose, a
             // mistyped name would leave a leaked value in use.
             access::open(&self.replica, &caller, &of).await?;
@@ -333,8 +340,12 @@ fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
     });
     let has_run = |who: &str| ran.range((who, "")..).next().is_some_and(|(other, _)| *other == who);
     let shut_out = before.clients().filter(|who| {
-        let had = right(before, who, of).is_some() && right(after, who, of).is_none();
-        of == ANY && had && !after.has_grant(who) && !has_run(who)
+        let loses = |it: &str| before.rights(who, it).is_some() && after.rights(who, it).is_none();
+        let is_farm_wide = of == ANY || of == PROJECT_DEFAULT;
+        is_farm_wide
+            && (loses(of) || loses(PROJECT_DEFAULT))
+            && !after.has_grant(who)
+            && !has_run(who)
     });
     let all = stopped.chain(shut_out.map(|who| (who, ANY))).take(LOSSES_MAX);
     let loss = |(who, project): (&str, &str)| v1::Grant {

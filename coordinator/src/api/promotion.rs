@@ -37,7 +37,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             .try_for_each(|it| Window::read(it).map(drop))
             .map_err(invalid)?;
         if policy.is_some()
-            && state.rights(steading_core::ANY, steading_core::ANY).is_some()
+            && state.rights(steading_core::ANY, steading_core::PROJECT_DEFAULT).is_some()
             && caller.role == Role::Admin
         {
             // In a farm of one team the first environment may come before the first run.

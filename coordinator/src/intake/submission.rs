@@ -17,9 +17,6 @@ const VALUES_BYTES_MAX: usize = 512 << 10;
 /// Most values of `--matrix`: each leg is compared with all.
 const MATRIX_VALUES_MAX: usize = 32;
 
-/// The project of a submission that names none.
-const PROJECT_DEFAULT: &str = "default";
-
 /// A submission as it is stored. Additive, like every document in the store. The maps are
 /// sorted, so that equal submissions are equal bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -172,7 +169,7 @@ impl Received {
     /// Reads a request.
     pub(crate) fn from_wire(request: v1::SubmitRequest) -> Result<Self, SubmissionError> {
         let project = match request.project.as_str() {
-            "" => PROJECT_DEFAULT.parse()?,
+            "" => steading_core::PROJECT_DEFAULT.parse()?,
             project => project.parse()?,
         };
         let request_id = request.request_id.parse()?;

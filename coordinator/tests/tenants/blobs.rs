@@ -85,6 +85,8 @@ async fn a_reader_puts_no_blob() {
 async fn programs_that_name_no_project_work_on_where_that_opens_nothing() {
     let farm = Farm::start_group().await;
     let ada = farm.client("ada").await;
+    // Such programs use a farm that was upgraded, which has this grant.
+    farm.grant("*", "*", v1::Right::Run, false).await;
     let root = blobs(&ada, "").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
     let source = v1::SubmitRequest { source_digest: root.to_string(), ..request("web") };
     let mut worker = farm.work(&ada, source, "old").await;

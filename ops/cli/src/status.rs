@@ -65,7 +65,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     }
     let reach = Reach::farm(&args.coordinated).await?;
     let arguments = reach.arguments.clone();
-    let (group, agents, pools, stuck, bridges, others) = reach
+    let (group, agents, pools, stuck, bridges, others, warnings) = reach
         .ask_and_stop(async |reach| {
             let group = group(reach).await?;
             // A monitor is to outlast the one coordinator that there was at its login.
@@ -87,7 +87,9 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
                 ),
             }
             let bridges = bridge::if_any(&reach.coordinators).await?;
-            Ok((group, agents, pools, stuck, bridges, others))
+            // A warning does not change the exit code, so it does not alert a monitor.
+            let warnings = Vec::from_iter(crate::projects::wildcard_warning(reach).await);
+            Ok((group, agents, pools, stuck, bridges, others, warnings))
         })
         .await?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().collect();
@@ -104,6 +106,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
         out::line(json!({
             "well": problems.is_empty(),
             "problems": Vec::from_iter(problems.iter().map(|it| crate::offered::within(it))),
+            "warnings": Vec::from_iter(warnings.iter().map(|it| crate::offered::within(it))),
             "coordinators": coordinators,
             "agents": agents.iter().filter(|it| it.connected).count(),
             "slots": slots,
@@ -119,6 +122,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             ))?;
         }
         group.upgrade.iter().map(upgrade::describe).try_for_each(out::prose)?;
+        warnings.iter().try_for_each(|warning| out::prose(format!("warning: {warning}")))?;
         match problems.is_empty() {
             true => out::line("no problems found")?,
             false => problems.iter().try_for_each(|problem| out::prose(format!("- {problem}")))?,

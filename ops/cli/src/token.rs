@@ -108,8 +108,8 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     if let Some(project) = &args.for_cache {
         let name = args.name.as_deref().unwrap_or("NAME");
         eprintln!(
-            "  stead door --project {project}\nif the farm restricts access, first grant a \
-             permission:\n  stead grant add {name} run --project {project}   # or `read`, for \
+            "  stead door --project {project}\nunless the project is open to every user, first grant \
+             a permission:\n  stead grant add {name} run --project {project}   # or `read`, for \
              read-only cache access\nwhile `stead door` is running, build tools can use the cache \
              with the settings above"
         );

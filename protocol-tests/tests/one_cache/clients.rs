@@ -44,6 +44,7 @@ fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {
     let farm = cluster.farm();
     cluster.stead(&["project", "add", "web"]);
     let made = cluster.output(&["token", "create", "--name", "ada", "--for-cache", "web"]);
+    cluster.stead(&["grant", "add", "ada", "run", "--project", "web"]);
     let [token, lines] = [&made.stdout, &made.stderr].map(|it| String::from_utf8_lossy(it));
     let of_turbo = Vec::from_iter(lines.lines().filter(|it| it.starts_with("export TURBO_")));
     let login =

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use steading_model::{Principal, ProjectName, Right, Role, SpiffeId};
+use steading_model::{Principal, ProjectName, Right, Role, RunId, SpiffeId};
 
 use crate::effect::Rejection;
-use crate::level::LEVEL_THIRD;
+use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
 use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, one_more_kept};
 use crate::state::{State, Turn};
-use crate::tenancy::{ANY, Grant, GrantKey, ProjectKey, Rights};
+use crate::tenancy::{ANY, Grant, GrantKey, PROJECT_DEFAULT, ProjectKey, Rights};
 
 impl State {
     /// What all grants together give a client in the project of this name, which need not exist.
@@ -33,6 +33,19 @@ impl State {
     /// By principal, then by project.
     pub fn grants(&self) -> impl Iterator<Item = (&GrantKey, &Grant)> {
         self.grants.iter().map(|(key, grant)| (key, grant.as_ref()))
+    }
+
+    /// Whether every client may run workflows in the project `default`, as on a new farm.
+    pub fn is_open(&self) -> bool {
+        self.rights(ANY, PROJECT_DEFAULT).is_some_and(|it| it.right >= Right::Run)
+    }
+
+    /// Whether a new farm's grant for the project `default` is still as the farm created it.
+    /// Setting or removing the grant for all clients in all projects replaces that grant too, so
+    /// that one command restricts both a new farm and an upgraded farm.
+    pub fn has_initial_default_grant(&self) -> bool {
+        self.is_at(LEVEL_FOURTEENTH)
+            && self.grant_of(ANY, PROJECT_DEFAULT).is_some_and(|it| it.by == Principal::farm())
     }
 
     /// Whether a grant names this client: then the name is not free, whatever became of its key.
@@ -64,6 +77,9 @@ impl State {
             let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
             one_more_kept("grants in the project", there, GRANTS_PER_PROJECT_MAX)?;
         }
+        if key.0 == ANY && key.1 == ANY && self.has_initial_default_grant() {
+            self.grants.set(&(ANY.to_owned(), PROJECT_DEFAULT.to_owned()), None);
+        }
         self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
         Ok(())
     }
@@ -90,11 +106,15 @@ impl State {
         }
     }
 
-    /// The first row: a farm of one team never hears of projects.
-    pub(super) fn let_everybody_run(&mut self, turn: &Turn) {
+    /// Lets every client run workflows in the project `default`, so that a farm with one team needs
+    /// no grants. On a farm that predates projects, the grant covers all projects, so that the
+    /// upgrade removes no permission.
+    pub(super) fn add_initial_grant(&mut self, turn: &Turn) {
+        let is_new = self.meta.upgraded.is_none() && self.meta.counters.run == RunId::default();
+        let project = if is_new && self.is_at(LEVEL_FOURTEENTH) { PROJECT_DEFAULT } else { ANY };
         let rights = Rights { right: Right::Run, vouch: false };
         let grant = Grant { rights, by: Principal::farm(), at: turn.now };
-        self.grants.put(&(ANY.to_owned(), ANY.to_owned()), grant);
+        self.grants.put(&(ANY.to_owned(), project.to_owned()), grant);
     }
 
     pub(super) fn forget_grants(&mut self, project: &ProjectName) {

@@ -43,6 +43,19 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
     .await
 }
 
+/// A warning for `stead status` if every client can run workflows in every project.
+pub(crate) async fn wildcard_warning(farm: &Reach) -> Option<String> {
+    // A farm that predates projects cannot list grants.
+    let grants = all(farm, ANY.to_owned()).await.ok()?;
+    let is_wildcard =
+        |it: &v1::Grant| it.client == ANY && it.project == ANY && it.right() >= v1::Right::Run;
+    grants.iter().any(is_wildcard).then(|| {
+        "every user can run workflows in every project, and so read its secrets; give users \
+         their own grants, then run `stead grant remove '*' --project '*'`"
+            .to_owned()
+    })
+}
+
 async fn all(farm: &Reach, project: String) -> Result<Vec<v1::Grant>, Failure> {
     let request = v1::ListGrantsRequest { project };
     Ok(farm.ask("list grants", &request, ProjectsClient::list_grants).await?.grants)

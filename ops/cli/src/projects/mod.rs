@@ -12,7 +12,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 
 use args::{Forks, OwnResults, ProjectVerb, Settings};
 pub use args::{Grant, Project, Secret, Variable};
-pub(crate) use grants::grant;
+pub(crate) use grants::{grant, wildcard_warning};
 pub(crate) use open::{Wanted, may_be_mistyped, open};
 pub(crate) use values::{secret, variable};
 

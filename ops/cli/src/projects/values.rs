@@ -153,7 +153,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
                 "warning: every user of the farm can run jobs in project `{project}`, and a job \
                  can print this secret\n  \
                  hint: review the grants with `stead grant list`; `stead grant remove '*' \
-                 --project '*'` removes the grant that opens the farm to every user\n"
+                 --project PROJECT` removes a grant to every user\n"
             )));
         }
         if of.json {
