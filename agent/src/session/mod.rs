@@ -357,8 +357,11 @@ impl Agent {
             ["self-hosted", "linux", &architecture, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL];
         let containers = config.containers != ContainersSetting::None;
         let containers = containers.then_some(CONTAINERS_LABEL);
-        let some = actions.into_iter().chain(containers).chain(self.lacks());
-        for own in always.into_iter().chain([HIRED_LABEL, IMPORT_LABEL]).chain(some) {
+        // An import carries the forge's token, which reaches the repositories of other projects.
+        let is_restricted = labels.iter().any(|it| it == steading_model::labels::ONE_PROJECT_LABEL);
+        let imports = (!is_restricted).then_some(IMPORT_LABEL);
+        let some = imports.into_iter().chain(actions).chain(containers).chain(self.lacks());
+        for own in always.into_iter().chain([HIRED_LABEL]).chain(some) {
             if !labels.iter().any(|label| label.eq_ignore_ascii_case(own)) {
                 labels.push(own.to_owned());
             }

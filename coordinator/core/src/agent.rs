@@ -6,10 +6,10 @@ use steading_model::codec::Encode;
 use steading_model::limits::{
     AGENT_ROW_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX, POOL_NAME_BYTES_MAX,
 };
-use steading_model::{AgentId, Incarnation, Resources, Timestamp};
+use steading_model::{AgentId, Incarnation, JobId, Resources, Timestamp};
 
 use crate::effect::{Effect, Rejection};
-use crate::level::LEVEL_THIRD;
+use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
 use crate::limits::{AGENTS_MAX, at_most, one_more};
 use crate::proposal::{Lease, NewAgent};
 use crate::rows::{Agent, Job};
@@ -54,6 +54,8 @@ impl State {
         // What operators want of an agent is meant for its name.
         let cordoned = earlier.is_some_and(|earlier| earlier.cordoned);
         let drain = earlier.and_then(|earlier| earlier.drain.clone());
+        // The files of earlier jobs outlast a restart, and so does the restriction to their project.
+        let project = earlier.and_then(|it| it.project.clone()).filter(|_| agent.is_restricted());
         let known = earlier.map(|agent| (agent.id, agent.incarnation));
         let (id, incarnation) = match known {
             Some((id, incarnation)) => {
@@ -84,11 +86,24 @@ impl State {
             leaves: Timestamp::default(),
             removed: false,
             earlier_starts,
+            project,
         };
         self.set_agent(id, Some(row));
         turn.effects.push(Effect::Registered { agent: id, incarnation });
         turn.dispatch = true;
         Ok(())
+    }
+
+    /// Binds a restricted agent to the project of its first job.
+    pub(crate) fn bind_agent(&mut self, turn: &Turn, id: AgentId, job: JobId) {
+        let is_unbound = |it: &&Agent| it.project.is_none() && it.definition.is_restricted();
+        if self.is_at(LEVEL_FOURTEENTH)
+            && let Some(agent) = self.agent(id).filter(is_unbound)
+            && let Some(run) = self.job(job).and_then(|job| self.run(job.run))
+        {
+            let project = Some(run.definition.request.project.clone());
+            self.set_agent(id, Some(Agent { project, version: turn.version, ..agent.clone() }));
+        }
     }
 
     /// Forgets the agent that retired first, where the table is full.

@@ -108,6 +108,8 @@ pub enum Rejection {
     AgentBusy,
     #[error("the agent has no free capacity")]
     AgentFull,
+    #[error("the agent serves only another project")]
+    AgentOfOtherProject,
     #[error("the agent does not have label `{0}`")]
     LabelMissing(String),
     #[error("the job's `spot` setting excludes this agent")]

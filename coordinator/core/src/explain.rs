@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, Timestamp};
+use steading_model::{
+    AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, ProjectName, Timestamp,
+};
 
 pub use wait::Wait;
 
@@ -42,7 +44,7 @@ pub struct Explainer<'a> {
     declined: Option<&'a BTreeMap<AgentId, String>>,
     /// Slots of each agent that do not count as room.
     kept_back: u32,
-    lanes: BTreeMap<Lane, Wait>,
+    lanes: BTreeMap<(Lane, ProjectName), Wait>,
 }
 
 impl<'a> Explainer<'a> {
@@ -80,15 +82,15 @@ impl<'a> Explainer<'a> {
         }
         let lane = Lane { bounded: None, ..Lane::of(job) };
         let Self { state, connected, declined, kept_back, .. } = *self;
-        let wait = self.lanes.entry(lane).or_insert_with_key(|lane| {
+        let project = &run.definition.request.project;
+        let wait = self.lanes.entry((lane, project.clone())).or_insert_with_key(|(lane, _)| {
             state
                 .hopeless(lane)
-                .unwrap_or_else(|| state.capacity(lane, connected, declined, kept_back))
+                .unwrap_or_else(|| state.capacity(lane, project, connected, declined, kept_back))
         });
         if !wait.is_hopeless() && state.is_at_max_parallel(job) {
             return Some(Wait::MaxParallel { max: job.definition.max_parallel });
         }
-        let project = &run.definition.request.project;
         if !wait.is_hopeless() && state.is_at_slots(run) {
             return Some(Wait::Slots {
                 max: state.project(project).map_or(0, |it| it.limits.slots),
@@ -240,25 +242,30 @@ impl State {
         }
     }
 
-    /// What those agents do that could run jobs of the lane.
+    /// The state of the agents that could run the project's jobs of this lane.
     fn capacity(
         &self,
         lane: &Lane,
+        project: &ProjectName,
         connected: &BTreeSet<(AgentId, Incarnation)>,
         declined: Option<&BTreeMap<AgentId, String>>,
         kept_back: u32,
     ) -> Wait {
-        let least = lacks::least(self, lane);
-        let able: Vec<&Agent> = self
+        let least = lacks::least(self, lane, project);
+        let (able, restricted): (Vec<&Agent>, Vec<&Agent>) = self
             .known_agents()
             .filter(|agent| lacks::lacks(&lane.labels, &agent.definition.labels) <= least)
             .filter(|agent| could_run(agent, lane))
-            .collect();
+            .partition(|agent| agent.serves(project));
         let names = |agents: &[&Agent]| {
             agents.iter().take(LISTED_MAX).map(|agent| agent.definition.name.clone()).collect()
         };
-        if able.iter().all(|agent| agent.retired || agent.leaves > Timestamp::default()) {
-            return Wait::Left { agents: names(&able) };
+        let has_left = |agent: &&Agent| agent.retired || agent.leaves > Timestamp::default();
+        if able.iter().all(has_left) {
+            return match able.is_empty() || !restricted.iter().all(has_left) {
+                true => Wait::OtherProject { agents: names(&restricted) },
+                false => Wait::Left { agents: names(&able) },
+            };
         }
         // Who has left may come back, and is away like those who are not connected.
         let taking: Vec<&Agent> =

@@ -60,6 +60,9 @@ impl State {
         if !agent.takes_work() {
             return Err(Rejection::AgentCordoned);
         }
+        if !agent.serves(&run.definition.request.project) {
+            return Err(Rejection::AgentOfOtherProject);
+        }
         let labels = &agent.definition.labels;
         if let Some(missing) = job.definition.labels.iter().find(|label| !labels.contains(label)) {
             return Err(Rejection::LabelMissing(missing.clone()));
@@ -114,6 +117,7 @@ impl State {
             job.started = turn.now;
         });
         self.count_leased(turn, id, true);
+        self.bind_agent(turn, agent, id);
         if let Some(lease) = self.job(id).and_then(Job::lease) {
             turn.effects.push(Effect::Offer { agent, incarnation, lease });
         }

@@ -44,6 +44,12 @@ macro_rules! notes {
 // Sentences that first appeared at level 14.
 #[allow(clippy::unused_self, reason = "a later level may reword them")]
 impl Notes {
+    pub(crate) fn no_agent_for_imports(self) -> String {
+        "no agent may fetch commits, which needs the forge's token: start an agent of this version \
+         as root or with `--user self`"
+            .to_owned()
+    }
+
     pub(crate) fn side_effects_not_repeated(self, cause: &str, run: impl Display) -> String {
         format!(
             "interrupted: {cause}; not retried, because a step that may have side effects had \

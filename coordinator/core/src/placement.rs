@@ -172,7 +172,10 @@ struct Pass<'a> {
     /// The classes that will do for a kind of job, in order.
     admitted: BTreeMap<Kind<'a>, Rc<[usize]>>,
     /// See [`lacks::least`]; empty where no agent lacks anything.
-    least_lacked: BTreeMap<&'a Lane, u8>,
+    least_lacked: BTreeMap<(&'a Lane, &'a ProjectName), u8>,
+    /// The connected agents that serve only one project, each with that project once it has had a
+    /// job. Includes the assignments of this pass.
+    restricted: BTreeMap<AgentId, Option<ProjectName>>,
     /// What fits nowhere.
     full: BTreeSet<(Kind<'a>, Resources)>,
     /// What no agent can be kept for, but another job that it may follow.
@@ -214,6 +217,7 @@ impl<'a> Pass<'a> {
             turns: memory.turns,
             admitted: BTreeMap::new(),
             least_lacked: BTreeMap::new(),
+            restricted: BTreeMap::new(),
             full: BTreeSet::new(),
             follow: BTreeSet::new(),
             hopeless: BTreeSet::new(),
@@ -231,6 +235,9 @@ impl<'a> Pass<'a> {
             let Some(agent) = state.agent(id) else { continue };
             if agent.incarnation != incarnation || !agent.takes_work() {
                 continue;
+            }
+            if agent.definition.is_restricted() {
+                pass.restricted.insert(id, agent.project.clone());
             }
             let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
             let (labels, provisioning) = (&labels[..], *provisioning);
@@ -254,8 +261,10 @@ impl<'a> Pass<'a> {
             }
         }
         if pass.classes.iter().any(|class| lacks::lacks_any(class.labels)) {
-            let lanes = state.index.queue.keys();
-            pass.least_lacked = lanes.map(|lane| (lane, lacks::least(state, lane))).collect();
+            for (lane, projects) in &state.index.queue {
+                let least = |project| ((lane, project), lacks::least(state, lane, project));
+                pass.least_lacked.extend(projects.keys().map(least));
+            }
         }
         if pass.free == 0 {
             return pass;
@@ -453,6 +462,9 @@ impl<'a> Pass<'a> {
     ) {
         let Free { agent: Reverse(agent), incarnation, .. } = free;
         self.assignments.push(Assignment { job: job.id, agent, incarnation });
+        if let Some(only) = self.restricted.get_mut(&agent) {
+            *only = Some(project.clone());
+        }
         if let Some(bounded) = &lane.bounded {
             *self.started.entry(bounded).or_default() += 1;
         }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use steading_model::codec::{record, variants};
 use steading_model::{
-    AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectName,
-    RequestId, RunId, StepCounts, Timestamp, Work,
+    AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectId,
+    ProjectName, RequestId, RunId, Space, StepCounts, Timestamp, Work,
 };
 
 use crate::proposal::{Lease, NewAgent, NewJob, NewRun, Outcome};
@@ -290,14 +290,22 @@ pub struct Agent {
     pub removed: bool,
     /// Starts before the current one, the latest last; bounded.
     pub earlier_starts: Vec<u64>,
+    /// The only project that a restricted agent serves, set by its first job. `None` for any other
+    /// agent, and below feature level 14. See [`NewAgent::is_restricted`].
+    pub project: Option<ProjectName>,
 }
 
 record! { Agent {
     id, definition, incarnation, retired, registered, version, cordoned, drain, leaves, removed,
-    earlier_starts,
+    earlier_starts; project
 } }
 
 impl Agent {
+    /// Whether the agent may run jobs of this project.
+    pub fn serves(&self, project: &ProjectName) -> bool {
+        self.project.as_ref().is_none_or(|only| only == project)
+    }
+
     /// Whether it may be given work.
     pub fn takes_work(&self) -> bool {
         let leaves = self.leaves > Timestamp::default();
@@ -456,3 +464,23 @@ pub(crate) struct Usage {
 }
 
 record! { Usage { slot_ms } }
+
+/// The record of a deleted run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    pub project: ProjectName,
+    /// `None` for a run that predates projects.
+    pub project_id: Option<ProjectId>,
+    /// A blob that lists what the run left in the stores.
+    pub manifest: Digest,
+    pub at: Timestamp,
+}
+
+record! { Deletion { project, project_id, manifest, at } }
+
+impl Deletion {
+    /// The space that holds the manifest and everything that it lists.
+    pub fn space(&self) -> Space {
+        self.project_id.map_or(Space::UNDIVIDED, Space::from)
+    }
+}

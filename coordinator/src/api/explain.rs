@@ -309,7 +309,12 @@ fn of_job(
         // Nobody is waited for who has left or was told to rest, though such a job is never given up.
         hopeless: wait.is_some_and(|wait| {
             wait.is_hopeless()
-                || matches!(wait, Wait::Left { .. } | Wait::NotTaking { rest: true, .. })
+                || matches!(
+                    wait,
+                    Wait::Left { .. }
+                        | Wait::OtherProject { .. }
+                        | Wait::NotTaking { rest: true, .. }
+                )
         }),
         attempts,
         stale_results: stale.map_or(0, |stale| stale.count),

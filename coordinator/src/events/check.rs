@@ -233,7 +233,7 @@ impl Events {
         if !has(IMPORT_LABEL, "") {
             lacks(
                 "no agent can fetch commits: start an agent of this version that is not \
-                 reserved for untrusted jobs"
+                 reserved for untrusted jobs, either as root or with `--user self`"
                     .to_owned(),
             );
         }

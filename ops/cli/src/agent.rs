@@ -12,6 +12,7 @@ use steading_agent::limits;
 use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, Sharing, dial};
+use steading_model::labels::ONE_PROJECT_LABEL;
 use steading_model::{Resources, Takes};
 use steading_proto::tls::{EnrollError, Identity};
 
@@ -150,12 +151,22 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
     };
+    let mut labels = labels(&args.labels);
+    // With an explicit `--user self`, the operator has accepted that jobs are not isolated.
+    if args.user.is_none() && !root {
+        labels.push(ONE_PROJECT_LABEL.to_owned());
+        tell_line!(
+            "note: this agent is not root and cannot isolate jobs, so it serves only the project \
+             of its first job and does not fetch commits from connected repositories\n  \
+             hint: to lift these restrictions, start it as root, or pass --user self"
+        );
+    }
     let (health, seen) = (Health::default(), resources());
     let config = steading_agent::Config {
         name,
         pool: args.pool,
         spot: args.spot || machine.spot,
-        labels: labels(&args.labels),
+        labels,
         takes,
         slots,
         leases_ahead: args.leases_ahead,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use steading_model::labels::{ACTIONS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
+use steading_model::labels::{ACTIONS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL, ONE_PROJECT_LABEL};
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
@@ -231,7 +231,12 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let ubuntu = Vec::from_iter(usual.iter().any(is_ubuntu).then_some("ubuntu-*"));
         let usual = Vec::from_iter(usual.into_iter().filter(|it| !is_ubuntu(it)));
         let has = |label| agent.labels.iter().any(|it| steading_model::plain_label(it) == label);
-        let lacks = [(NO_NODE_LABEL, "(no node)"), (NO_BASH_LABEL, "(no bash)")].into_iter();
+        let lacks = [
+            (NO_NODE_LABEL, "(no node)"),
+            (NO_BASH_LABEL, "(no bash)"),
+            (ONE_PROJECT_LABEL, "(one project)"),
+        ]
+        .into_iter();
         let lacks = lacks.filter_map(|(label, words)| has(label).then_some(words)).collect();
         let no_actions = Vec::from_iter((!has(ACTIONS_LABEL)).then_some("(no actions)"));
         let state = match agent.state() {

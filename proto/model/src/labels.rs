@@ -12,3 +12,7 @@ pub const NO_NODE_LABEL: &str = "steading.no-node";
 
 /// A label of agents without bash.
 pub const NO_BASH_LABEL: &str = "steading.no-bash";
+
+/// A label of agents that serve only the project of their first job. Their jobs run as the agent's
+/// own user, and so can read what the jobs of another project would receive.
+pub const ONE_PROJECT_LABEL: &str = "steading.one-project";

@@ -69,6 +69,10 @@ pub enum Wait {
     Left {
         agents: Vec<String>,
     },
+    /// The matching agents are restricted to other projects.
+    OtherProject {
+        agents: Vec<String>,
+    },
     NotTaking {
         agents: Vec<String>,
         /// They stay, and have nothing left to finish: as a rule somebody forgot them.
@@ -115,6 +119,7 @@ impl Wait {
             | Self::Slots { .. }
             | Self::NotConnected { .. }
             | Self::Left { .. }
+            | Self::OtherProject { .. }
             | Self::NotTaking { .. }
             | Self::Declined { .. }
             | Self::Elsewhere { .. }
@@ -151,6 +156,7 @@ impl Wait {
             Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
                 Some("actions") => notes.no_agent_for_nested_actions(),
                 Some("containers") => notes.no_agent_for_containers(),
+                Some("import") if notes == Notes::Current => notes.no_agent_for_imports(),
                 Some(_) => notes.agents_too_old(label),
                 None => {
                     let known =
@@ -183,6 +189,7 @@ impl Wait {
                 | Self::Slots { .. }
                 | Self::NotConnected { .. }
                 | Self::Left { .. }
+                | Self::OtherProject { .. }
                 | Self::NotTaking { .. }
                 | Self::Declined { .. }
                 | Self::Elsewhere { .. }
@@ -239,6 +246,13 @@ impl fmt::Display for Wait {
             Self::Left { agents } => {
                 write!(f, "all matching agents have left the farm: {}", agents.join(", "))
             }
+            Self::OtherProject { agents } => write!(
+                f,
+                "all matching agents serve only another project, because they are not root and \
+                 cannot isolate jobs: {}; start another agent, or restart one as root or with \
+                 `--user self`",
+                agents.join(", ")
+            ),
             Self::NotTaking { agents, rest } => write!(
                 f,
                 "all matching agents are cordoned, draining or shutting down: {}{}",

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::{AgentId, Incarnation, Provisioning, Resources};
+use steading_model::{AgentId, Incarnation, ProjectName, Provisioning, Resources};
 
 use super::lacks::lacks;
-use super::{Lost, Pass, kind, on_demand, wish};
+use super::{Lost, Pass, kind, on_demand, project_of, wish};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
@@ -62,8 +62,19 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether an agent with these labels lacks no more for the lane's jobs than any other.
-    pub(super) fn is_equipped(&self, lane: &Lane, labels: &[String]) -> bool {
-        self.least_lacked.get(lane).is_none_or(|least| lacks(&lane.labels, labels) <= *least)
+    pub(super) fn is_equipped(
+        &self,
+        lane: &Lane,
+        project: &ProjectName,
+        labels: &[String],
+    ) -> bool {
+        let least = self.least_lacked.get(&(lane, project));
+        least.is_none_or(|least| lacks(&lane.labels, labels) <= *least)
+    }
+
+    /// Whether the agent may run jobs of the project, given the assignments of this pass.
+    pub(super) fn serves(&self, agent: AgentId, project: &ProjectName) -> bool {
+        self.restricted.get(&agent).and_then(Option::as_ref).is_none_or(|only| only == project)
     }
 
     /// The best agent for the job of those with room, and its class.
@@ -73,17 +84,21 @@ impl<'a> Pass<'a> {
             return None;
         }
         let (wish, lost) = (wish(self.state, job, self.now), self.lost(job));
+        let project = project_of(self.state, job)?;
         let mut best = None;
         for &at in self.admitted(lane).iter() {
             let class = &self.classes[at];
             let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
             let stays = kind && wish == Some(Provisioning::OnDemand);
             let pool = job.avoid_pool.as_deref() != Some(class.pool);
-            if !needs.fits(class.most) || !self.is_equipped(lane, class.labels) {
+            if !needs.fits(class.most) || !self.is_equipped(lane, project, class.labels) {
                 continue;
             }
             for free in class.free.iter().rev().filter(|free| needs.fits(free.room)) {
                 let Reverse(agent) = free.agent;
+                if !self.serves(agent, project) {
+                    continue;
+                }
                 let (is_new, is_well) = (!lost.at.contains(&agent), !self.avoided.contains(&agent));
                 let is_other = job.agent != Some(agent);
                 best = best.max(Some((is_new, stays, pool, is_well, kind, is_other, *free, at)));
@@ -93,7 +108,8 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        if best.is_none() {
+        // A restricted agent may still have room for the same kind of job of another project.
+        if best.is_none() && self.restricted.is_empty() {
             self.full.insert((kind(lane), needs));
         }
         let (.., free, at) = best.filter(|(is_new, ..)| *is_new || !lost.waits)?;

@@ -8,7 +8,7 @@
 //! every attempt, and the job would still fail if no agent has the program.
 
 use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
-use steading_model::plain_label;
+use steading_model::{ProjectName, plain_label};
 
 use super::could_run;
 use crate::index::Lane;
@@ -30,11 +30,12 @@ pub(super) fn lacks_any(labels: &[String]) -> bool {
     has(labels, NO_NODE_LABEL) || has(labels, NO_BASH_LABEL)
 }
 
-/// The fewest that an agent lacks which could run them: they go to none that lacks more. One that is
-/// busy, cordoned or not connected counts, or a change of leader would fail jobs; one that has left does not.
-pub(crate) fn least(state: &State, lane: &Lane) -> u8 {
+/// The fewest programs that any agent lacks which could run the project's jobs of this lane. The
+/// jobs go to no agent that lacks more. Busy, cordoned and disconnected agents count, because a
+/// change of leader would otherwise fail jobs. Agents that have left do not count.
+pub(crate) fn least(state: &State, lane: &Lane, project: &ProjectName) -> u8 {
     let there = state.agents().filter(|it| !it.removed && !it.retired);
-    let able = there.filter(|it| could_run(it, lane));
+    let able = there.filter(|it| it.serves(project) && could_run(it, lane));
     let mut lacked = able.map(|it| lacks(&lane.labels, &it.definition.labels));
     // The usual farm is done with its first agent.
     lacked.try_fold(u8::MAX, |least, it| (it > 0).then(|| least.min(it))).unwrap_or(0)

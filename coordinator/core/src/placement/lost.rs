@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
 
-use super::{could_run, lacks};
+use super::{could_run, lacks, project_of};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
@@ -34,6 +34,7 @@ impl Lost {
         if job.infrastructure_retries == 0 {
             return Self::default();
         }
+        let Some(project) = project_of(state, job) else { return Self::default() };
         let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), None, Timestamp::default());
         for (_, attempt) in state.earlier_attempts(job.id) {
             if attempt.class.is_some_and(FailureClass::is_loss) && attempt.started >= job.queued {
@@ -43,10 +44,11 @@ impl Lost {
             }
         }
         let lane = Lane::of(job);
-        let least = LazyCell::new(|| lacks::least(state, &lane));
+        let least = LazyCell::new(|| lacks::least(state, &lane, project));
         let would_do = |agent: &Agent| {
             let it = &agent.definition;
             agent.takes_work()
+                && agent.serves(project)
                 && could_run(agent, &lane)
                 && (!lacks::lacks_any(&it.labels)
                     || lacks::lacks(&lane.labels, &it.labels) <= *least)

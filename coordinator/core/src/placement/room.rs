@@ -112,7 +112,9 @@ impl<'a> Pass<'a> {
             if agent.is_some_and(|agent| connected.contains(&(*id, agent.incarnation))) {
                 kept.seen = now;
             }
-            let waits = self.waiting(kept).is_some_and(|(_, lane, _)| self.will_do(*id, lane));
+            let waits = self
+                .waiting(kept)
+                .is_some_and(|(_, lane, project)| self.will_do(*id, lane, project));
             if now.since_ms(kept.seen) >= AWAY_MS
                 || !(waits || self.state.job(kept.job).is_some_and(|job| self.is_offered(job)))
             {
@@ -165,8 +167,10 @@ impl<'a> Pass<'a> {
         if waited_ms < PASSED_BY_MS || self.hopeless.contains(&alike) {
             return false;
         }
-        let may_keep = !self.follow.contains(&alike) && !self.is_enough(lane, kept);
-        let nearest = |may: bool, follows| may.then(|| self.nearest(lane, kept, follows)).flatten();
+        let Some(project) = project_of(self.state, job) else { return false };
+        let may_keep = !self.follow.contains(&alike) && !self.is_enough(lane, project, kept);
+        let nearest =
+            |may: bool, follows| may.then(|| self.nearest(lane, project, kept, follows)).flatten();
         if let Some((at, free)) = nearest(may_keep, false) {
             let for_ms = (waited_ms / 2).clamp(KEPT_MS, KEPT_MS_MAX);
             let (id, failures) = (job.id, failures(job));
@@ -175,9 +179,11 @@ impl<'a> Pass<'a> {
             return true;
         }
         let other = nearest(self.followers < FOLLOWERS_MAX, true);
-        self.follow.insert(alike);
+        // With restricted agents, the same kind of job of another project may fare better.
+        let alike = self.restricted.is_empty().then_some(alike);
+        self.follow.extend(alike);
         let Some((_, free)) = other else {
-            self.hopeless.insert(alike);
+            self.hopeless.extend(alike);
             return false;
         };
         // In this pass nobody else follows the one there.
@@ -187,13 +193,19 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether no more agents may be kept of those that would do for the lane.
-    fn is_enough(&mut self, lane: &'a Lane, kept: &BTreeMap<AgentId, Kept>) -> bool {
+    fn is_enough(
+        &mut self,
+        lane: &'a Lane,
+        project: &ProjectName,
+        kept: &BTreeMap<AgentId, Kept>,
+    ) -> bool {
         let admitted = self.admitted(lane);
         let sizes = admitted.iter().flat_map(|at| &self.classes[*at].sizes);
         let all = sizes.filter(|(size, _)| lane.resources.fits(**size)).map(|(_, count)| count);
         let most = (all.sum::<usize>() / 2).clamp(KEPT_MIN, KEPT_MAX);
         let in_force = kept.iter().filter(|(_, kept)| kept.is_in_force(self.now));
-        in_force.filter(|(agent, _)| self.will_do(**agent, lane)).take(most).count() == most
+        in_force.filter(|(agent, _)| self.will_do(**agent, lane, project)).take(most).count()
+            == most
     }
 
     /// The job, if it still waits and may start.
@@ -218,12 +230,13 @@ impl<'a> Pass<'a> {
             && self.now.since_ms(job.started) < OFFERED_MS
     }
 
-    /// Whether the job could run there, were nothing else there.
-    fn will_do(&self, agent: AgentId, lane: &Lane) -> bool {
+    /// Whether the agent could run the project's jobs of this lane if it were idle.
+    fn will_do(&self, agent: AgentId, lane: &Lane, project: &ProjectName) -> bool {
         self.state.agent(agent).is_some_and(|agent| {
             agent.takes_work()
                 && could_run(agent, lane)
-                && self.is_equipped(lane, &agent.definition.labels)
+                && self.serves(agent.id, project)
+                && self.is_equipped(lane, project, &agent.definition.labels)
         })
     }
 
@@ -258,6 +271,7 @@ impl<'a> Pass<'a> {
     fn nearest(
         &self,
         lane: &'a Lane,
+        project: &ProjectName,
         kept: &BTreeMap<AgentId, Kept>,
         follows: bool,
     ) -> Option<(usize, Free)> {
@@ -271,7 +285,7 @@ impl<'a> Pass<'a> {
                     kept.times(now) > 1
                         || runs.is_some_and(|since| now.since_ms(since) > kept.for_ms)
                 })
-                && self.will_do(agent, lane)
+                && self.will_do(agent, lane, project)
                 && self.follows_equal(agent, lane.resources) == follows
         };
         let found = self.admitted.get(&kind(lane))?.iter().filter_map(|&at| {

@@ -91,11 +91,13 @@ fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs
     let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
     let lanes = state.index.queue.iter().filter(|_| !state.is_held());
     for (lane @ Lane { labels, resources, provisioning, bounded }, projects) in lanes {
-        let (labels, least_lacked) = ((labels.len(), &labels[..]), lacks::least(state, lane));
-        let needs =
-            Needs { resources: *resources, provisioning: *provisioning, labels, least_lacked };
-        for (project, places) in projects.iter().filter(|_| serves(&needs)) {
-            let Some(job) = places.get_min().and_then(|place| state.job(place.job)) else {
+        let labels = (labels.len(), &labels[..]);
+        for (project, places) in projects {
+            let least_lacked = lacks::least(state, lane, project);
+            let needs =
+                Needs { resources: *resources, provisioning: *provisioning, labels, least_lacked };
+            let first = places.get_min().filter(|_| serves(&needs));
+            let Some(job) = first.and_then(|place| state.job(place.job)) else {
                 continue;
             };
             let mut jobs = places.len() as u32;

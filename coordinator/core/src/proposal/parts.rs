@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use steading_model::codec::{record, variants};
+use steading_model::labels::ONE_PROJECT_LABEL;
 use steading_model::{
     AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectName,
-    Provisioning, RequestId, Resources, Role, Space, Spot, StepCounts, Trust, Work,
+    Provisioning, RequestId, Resources, Role, Space, Spot, StepCounts, Trust, Work, plain_label,
 };
 
 use crate::deploys::NewDeploy;
@@ -132,7 +133,7 @@ pub struct NewJob {
     /// It is of the run of a rollback, which keeps its place in line. Likewise.
     pub goes_back: bool,
     /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
-    pub credentials: Option<Arc<crate::side_effects::Credentials>>,
+    pub credentials: Option<Arc<Credentials>>,
 }
 
 record! { NewJob {
@@ -140,6 +141,18 @@ record! { NewJob {
     continue_on_error, decided, priority, spot, deadline_ms, user_retries, concurrency, deploy,
     outlives_cancel, goes_back; credentials,
 } }
+
+/// The credentials that a job's steps may be given. Placement uses this estimate, and `apply` does
+/// not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    /// The job may have side effects whichever secrets its project has.
+    pub always: bool,
+    /// Otherwise it may have side effects if its run receives one of these project secrets.
+    pub secrets: Vec<String>,
+}
+
+record! { Credentials { always, secrets } }
 
 impl NewJob {
     /// The only one of its run, which says nothing else.
@@ -219,6 +232,13 @@ pub struct NewAgent {
 record! { NewAgent {
     name, pool, provisioning, labels, slots, resources, cache_endpoint, properties, start,
 } }
+
+impl NewAgent {
+    /// Whether the agent cannot isolate jobs from each other, and so serves only one project.
+    pub fn is_restricted(&self) -> bool {
+        self.labels.iter().any(|label| plain_label(label) == ONE_PROJECT_LABEL)
+    }
+}
 
 /// One decision of the dispatcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

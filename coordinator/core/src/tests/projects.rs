@@ -31,6 +31,54 @@ fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
 }
 
 #[test]
+fn only_a_new_farm_limits_the_initial_grant_to_the_default_project() {
+    Stage::at_level(0).tell(
+        "0s level 14
+         0s show rights ada default  -> run
+         0s show rights ada web      -> none
+         1s grant * * none
+         1s show rights ada default  -> none",
+    );
+    for upgrade in ["0s admit R1 a", "0s level 13"] {
+        let mut stage = Stage::at_level(0);
+        stage.tell(upgrade);
+        stage.tell("1s level 14 \n 1s show rights ada web -> run");
+    }
+}
+
+#[test]
+fn upgrade_stops_regular_runs_from_writing_the_trusted_cache() {
+    let shares = |stage: &Stage| {
+        let run = stage.state.runs_newest_first().next().unwrap();
+        stage.state.shares_hermetic(&run.definition)
+    };
+    let mut stage = Stage::at_level(0);
+    stage.tell("0s level 13 \n 0s project p \n 0s secret p token \n 0s admit R1 a trust=own");
+    assert!(shares(&stage));
+    stage.tell("1s level 14");
+    assert!(!shares(&stage));
+}
+
+#[test]
+fn restricted_agent_serves_only_the_project_of_its_first_job() {
+    check(
+        "0s agent A1 slots=9 on=steading.one-project
+         0s admit R1 a project=web
+         1s admit R2 a project=shop
+         1s show place agent-1  -> job-1 agent-1
+         1s assign job-1 agent-1 job-2 agent-1
+         1s show job-2          -> queued
+         2s complete L1 success
+         2s agent A1 slots=9 on=steading.one-project
+         2s show wait job-2 agent-1 -> all matching agents serve only another project, because they are not root and cannot isolate jobs: A1; start another agent, or restart one as root or with `--user self`
+         600s admit R3 a project=web
+         600s show place agent-1  -> job-3 agent-1
+         600s agent A2
+         600s show place agent-2  -> job-2 agent-2",
+    );
+}
+
+#[test]
 fn a_run_that_says_whose_it_is_is_of_the_third_level() {
     let mut stage = Stage::default();
     stage.tell("0s project p \n 0s admit R1 a trust=foreign \n 0s admit R2 a");

@@ -125,6 +125,10 @@ pub struct Agent {
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     pub labels: Vec<String>,
     /// User that jobs run as [default: `per-slot` if the agent runs as root, otherwise `self`]
+    ///
+    /// An agent that is not root cannot isolate jobs from each other. Unless you pass `--user
+    /// self`, it serves only the project of its first job, and does not fetch commits from
+    /// connected repositories.
     #[arg(long, value_name = "USER", value_enum)]
     pub user: Option<JobUser>,
     /// Where to fetch third-party actions from (repeatable); without this option, the agent fetches

@@ -249,6 +249,11 @@ impl Farm {
         if let Some(slots) = self.args.slots {
             arguments.extend(["--slots".to_owned(), slots.to_string()]);
         }
+        let chooses_user = |it: &String| it.split('=').next() == Some("--user");
+        if !nix::unistd::geteuid().is_root() && !self.args.of_agents.iter().any(chooses_user) {
+            // A trial farm has one user, so its agents may serve every project.
+            arguments.extend(words(["--user", "self"]));
+        }
         let identity = self.dir.join(&name).join("identity");
         arguments.extend(self.args.of_agents.iter().cloned());
         self.part(name.clone(), arguments, Admission::Agent { name, identity })
