@@ -173,7 +173,8 @@ impl Collector {
             if if_due && !due_in.is_zero() {
                 return Ok((BTreeMap::new(), due_in));
             }
-            let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
+            let roots =
+                if purpose == Purpose::Count { Roots::new() } else { self.roots(None).await? };
             pass.keep_only(projects(&self.replica.view()));
             pass.mend_from(self.documents.front().store());
             let tallies = Box::pin(pass.run(&roots)).await?;
@@ -244,8 +245,9 @@ impl Collector {
         Ok(())
     }
 
-    /// All that was acknowledged before this began is among them.
-    async fn roots(&self) -> Result<Roots, Status> {
+    /// The GC roots, including everything that was acknowledged before the call. With `only`, the
+    /// roots of other spaces are incomplete.
+    pub(crate) async fn roots(&self, only: Option<Space>) -> Result<Roots, Status> {
         let state = self.replica.view_after_barrier().await?;
         let mut roots = Roots::new();
         let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
@@ -259,6 +261,9 @@ impl Collector {
         for (space, root) in needed::by_forges(&state).chain(entries).chain(releases) {
             add(space, vec![root]);
         }
+        for (_, deletion) in state.deletions() {
+            add(deletion.space(), vec![Root::Blob(deletion.manifest)]);
+        }
         let of_run = |run: RunId| {
             let (state, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
             blocking(move || {
@@ -267,7 +272,10 @@ impl Collector {
                 needed::by_run(&documents.of(space), &state, run).map(|roots| (space, roots))
             })
         };
-        let runs: Vec<RunId> = state.runs_newest_first().map(|run| run.id).collect();
+        let runs: Vec<RunId> = (state.runs_newest_first())
+            .filter(|run| only.is_none_or(|it| it == run.definition.space()))
+            .map(|run| run.id)
+            .collect();
         let mut runs = stream::iter(runs).map(of_run).buffer_unordered(READS_AT_ONCE);
         while let Some(found) = runs.try_next().await? {
             let (space, all) = found?;
@@ -311,7 +319,7 @@ impl Collector {
                  automatically when it exceeds `store_bytes_max`",
             ));
         }
-        let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
+        let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots(None).await? };
         let front = self.documents.front().clone();
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
         let kept = move || needed::in_own_store(&replica, &documents, 0);

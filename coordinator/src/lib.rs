@@ -15,6 +15,7 @@ mod claims;
 mod collector;
 mod config;
 mod cost;
+mod deletion;
 mod discovery;
 mod disk;
 mod dispatcher;

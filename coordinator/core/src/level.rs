@@ -80,6 +80,7 @@ impl Proposal {
                 LEVEL_FOURTEENTH
             }
             Self::RefreshIssuerKeys { .. } => LEVEL_FOURTEENTH,
+            Self::DeleteRun { .. } => LEVEL_FOURTEENTH,
             Self::RetryRun { concurrency: Some(_), .. } => LEVEL_ELEVENTH,
             Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,

@@ -24,6 +24,7 @@ mod aside;
 mod attempt;
 mod bridge;
 mod claim;
+mod deletion;
 mod deploys;
 mod effect;
 mod events;
@@ -98,22 +99,22 @@ pub use level::{
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use promotion::{Unmet, alias_of, matches, topic_of};
 pub use proposal::{
-    Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Promotion,
-    Proposal, Request, Resolution, Word,
+    Assignment, Concurrency, Credentials, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome,
+    Promotion, Proposal, Request, Resolution, Word,
 };
 pub use refound::{EPOCHS_GAP, RUNS_GAP};
 pub use replica::FOUNDER;
 pub use rows::{
-    Agent, Artifact, Cancel, Claim, ClaimKey, Drain, EndedAttempt, Group, GroupKey, Job, JobCounts,
-    JobStatus, Matrix, Member, Run, StaleResults, Waiter,
+    Agent, Artifact, Cancel, Claim, ClaimKey, Deletion, Drain, EndedAttempt, Group, GroupKey, Job,
+    JobCounts, JobStatus, Matrix, Member, Run, StaleResults, Waiter,
 };
-pub use side_effects::{Credentials, Repetition};
+pub use side_effects::Repetition;
 pub use signers::{Issuer, PublicKey, Rotation, SigningKey};
 pub use state::State;
 pub use table::Write;
 pub use tenancy::{
-    ANY, Grant, GrantKey, Limits, NewValue, Project, ProjectChange, ProjectKey, Quarantine, Rights,
-    Tenancy, Value, ValueKind,
+    ANY, Grant, GrantKey, Limits, NewValue, PROJECT_DEFAULT, Project, ProjectChange, ProjectKey,
+    Quarantine, Rights, Tenancy, Value, ValueKind,
 };
 pub use usage::{SlotTime, month_of};
 pub use visits::SESSION_MS;

@@ -21,8 +21,8 @@ use crate::hiring::{ForgeJob, ForgeRunner, Hire, NewBridge, Title};
 use crate::signers::{Issuer, PublicKey, Rotation};
 use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, ValueKind};
 pub use parts::{
-    Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Request,
-    Resolution,
+    Assignment, Concurrency, Credentials, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome,
+    Request, Resolution,
 };
 pub use promotion::{Promotion, Word};
 
@@ -86,6 +86,9 @@ pub enum Proposal {
     /// Forgets finished runs, and ones whose submitter never sealed them. Others named
     /// here are passed over. See `State::runs_to_retire`.
     RetireRuns { runs: Vec<RunId> },
+    /// Deletes a finished run at a project manager's request. `manifest` is a blob that lists what
+    /// the coordinators must remove from their stores.
+    DeleteRun { run: RunId, manifest: Digest, by: Principal },
     /// Lets a run that has ended go on from what failed or was cancelled. `again`: keys
     /// that depended on these, which are planned anew. `revision` must be the run's.
     /// `concurrency`: the run's group from now on, or its lack, where that is another than it was.
@@ -248,6 +251,7 @@ variants! { Proposal {
     12 = ResolveClaim { scope, action, lease, resolution },
     13 = RecordArtifact { lease, name, root, files, bytes, overwrite },
     14 = RetireRuns { runs },
+    121 = DeleteRun { run, manifest, by },
     40 = RetryRun { run, request, revision, again, concurrency },
     41 = GiveUp { jobs },
     42 = RecordStale { lease, outcome },

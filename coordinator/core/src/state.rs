@@ -28,8 +28,8 @@ use crate::level::FEATURE_LEVEL;
 use crate::members::{Authority, Denial, Enrolled, Replica, Token};
 use crate::proposal::Proposal;
 use crate::rows::{
-    Agent, Answered, Artifact, AsideKey, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job,
-    Matrix, Member, RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
+    Agent, Answered, Artifact, AsideKey, Claim, ClaimKey, Deletion, EndedAttempt, Group, GroupKey,
+    Job, Matrix, Member, RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
 };
 use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};
@@ -141,6 +141,7 @@ tables! {
     // By hour and person.
     49 refusals: (u64, String) => Refusals,
     50 aside: AsideKey => SetAside,
+    51 deletions: RunId => Deletion,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -315,6 +316,7 @@ impl State {
                 self.record_artifact(turn, lease, name, tree, overwrite)
             }
             Proposal::RetireRuns { runs } => self.retire_runs(turn, &runs),
+            Proposal::DeleteRun { run, manifest, by } => self.delete_run(turn, run, manifest, &by),
             Proposal::RetryRun { run, request, revision, again, concurrency } => {
                 self.retry_run(turn, run, &request, revision, &again, concurrency)
             }

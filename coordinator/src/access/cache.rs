@@ -22,15 +22,14 @@
 //!
 //! - The cache services get a project's blob space only from this module. Projects share no space,
 //!   so a third-party action is fetched once for each project.
-//! - A regular run may claim a hermetic step in the trusted scope and write the result there. The
-//!   agent must request the trusted scope in its claim. The coordinator checks that the run is
-//!   eligible when the claim is made, and checks the action's `isolation` and `network` properties
-//!   when the result arrives.
+//! - With `--own-results shared`, a regular run may claim a hermetic step in the trusted scope and
+//!   write the result there. The agent must request the trusted scope in its claim. The coordinator
+//!   checks that the run is eligible when the claim is made, and checks the action's `isolation`
+//!   and `network` properties when the result arrives.
 //! - The coordinator cannot verify that such a result is correct, or that the step received no
 //!   secret. It trusts the agent, which is why untrusted jobs run on separate agents.
-//! - With `--own-results apart`, a project can stop regular runs from writing to the trusted scope.
-//!   The option exists because cache keys do not include file modification times. A branch with
-//!   different times can therefore put a stale `make` output into a trusted build.
+//! - Sharing is off by default, because cache keys do not include file modification times. A branch
+//!   with different times could therefore put a stale `make` output into a trusted build.
 //! - A coordinator catches up with the leader (a read barrier) before it accepts a result or denies
 //!   access. It allows blob reads based on its local state alone, so a lagging coordinator still
 //!   honors a revoked permission until it catches up.
@@ -122,7 +121,10 @@ impl Access for CacheAccess {
     fn believes(&self, entry: &ActionEntry) -> bool {
         let written = Timestamp::from_ms(entry.written_ms);
         let agent = entry.writer.strip_prefix("agent/");
-        agent.is_none_or(|agent| !self.0.view().is_quarantined(agent, written))
+        let state = self.0.view();
+        // A hit replays the step's log, so the results of a deleted run are misses.
+        agent.is_none_or(|agent| !state.is_quarantined(agent, written))
+            && entry.run.is_none_or(|run| state.deletion(run).is_none())
     }
 }
 

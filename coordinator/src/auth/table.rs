@@ -43,6 +43,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Pipelines/ListRuns", CLIENTS),
     ("/steading.v1.Pipelines/WatchRun", WATCHERS),
     ("/steading.v1.Pipelines/CancelRun", CLIENTS),
+    ("/steading.v1.Pipelines/DeleteRun", CLIENTS),
     ("/steading.v1.Pipelines/ExplainJob", CLIENTS),
     ("/steading.v1.Pipelines/RetryRun", CLIENTS),
     ("/steading.v1.Pipelines/ReadLog", CLIENTS),

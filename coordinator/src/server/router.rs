@@ -122,6 +122,7 @@ impl Coordinator {
             progress: Arc::clone(&parts.progress),
             watch: Arc::clone(&parts.watch),
             lines: parts.events.lines.clone(),
+            deleter: parts.deleter(),
             waits: Waits::new(&parts.sessions, &parts.leadership, &parts.pools),
             mirror,
             prices: Arc::clone(&parts.costs.prices),

@@ -19,7 +19,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Pipelines", "client admin", &["Submit", "GetRun", "ListRuns", "CancelRun"][..]),
         ("Pipelines", "coordinator client admin", &["WatchRun"]),
         ("Pipelines", "client admin", &["ReadLog", "ListArtifacts", "ExplainJob", "RetryRun"]),
-        ("Pipelines", "client admin", &["GetAttempt", "ReadLines"]),
+        ("Pipelines", "client admin", &["GetAttempt", "ReadLines", "DeleteRun"]),
         ("Insights", "client admin", &["GetTimeline", "ListAnnotations", "ReadArtifact"]),
         ("Insights", "client admin", &["SearchLogs", "ListTests", "ListCached", "ListQueue"]),
         ("Events", "admin", &["SetForge", "RemoveForge", "ListForges", "AddRepository"]),

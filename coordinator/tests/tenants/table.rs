@@ -29,6 +29,7 @@ const TABLE: &str = "
     Pipelines/ReadLines              absent  ok      ok      -
     Pipelines/RetryRun               absent  right   stale   -
     Pipelines/CancelRun              absent  right   ok      -
+    Pipelines/DeleteRun              absent  right   right   -
     Pipelines/Submit                 absent  right   ok      -
     Insights/GetTimeline             absent  ok      ok      -
     Insights/ListAnnotations         absent  ok      ok      -
@@ -329,6 +330,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "Dispatch" => v1::DispatchRequest { project },
         "RetryRun" => v1::RetryRunRequest { run_id },
         "CancelRun" => v1::CancelRunRequest { run_id },
+        "DeleteRun" => v1::DeleteRunRequest { run_id },
         "OpenProject" => v1::OpenProjectRequest { name },
         "ListProjects" => v1::ListProjectsRequest { name },
         "ChangeProject" => v1::ChangeProjectRequest { name },

@@ -33,6 +33,7 @@ mod coordinator;
 mod coordinators;
 mod cost;
 mod curl;
+mod delete;
 mod dev;
 mod diagnostics;
 mod doctor;
@@ -229,6 +230,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Summary(args) => Box::pin(summaries::run(args)).await?,
             Verb::Runs(args) => Box::pin(runs::run(args)).await?,
             Verb::Cancel(args) => Box::pin(cancel::run(args)).await?,
+            Verb::Delete(args) => Box::pin(delete::run(args)).await?,
             Verb::Explain(args) => Box::pin(explain::run(args)).await?,
             Verb::Retry(args) => return Box::pin(retry::run(args)).await,
             Verb::Dev(args) => return Box::pin(dev::run(args)).await,

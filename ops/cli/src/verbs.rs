@@ -171,6 +171,13 @@ pub enum Verb {
         "stead cancel run-7 --force",
     ])]
     Cancel(args::Cancel),
+    /// Delete a finished run and its logs
+    ///
+    /// Use this command when a log shows a secret. It also removes the cached step results that
+    /// would replay the run's output. It requires the `manage` permission, and is recorded in the
+    /// audit trail.
+    #[command(after_help = examples!["stead delete run-7 --yes"])]
+    Delete(crate::delete::Delete),
     /// Explain why a job is waiting, has failed or missed the cache
     ///
     /// Shows each job's current state or result, its earlier attempts, which steps were cached, and

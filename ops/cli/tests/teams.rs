@@ -1,6 +1,8 @@
 //! Several teams on one farm, with processes of their own.
 
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -29,6 +31,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     let submit = "submit web/ci.yml --project web --wait";
 
     // One team never hears of projects, until it has a secret.
+    farm.admin("grant add * run --project *").ended(0);
     farm.as_("ada", submit).ended(0).said("on plain npm=0 deploy=0 in ,");
     farm.0.place.write("npm", "hunter22");
     farm.as_("ada", "secret set npm --project web --from-file npm")
@@ -140,6 +143,7 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.commit("web", SECRETS);
     farm.git("web", "remote add origin https://forge.example/acme/web");
     farm.admin("project add web").ended(0);
+    farm.admin("grant add ada run --project web").ended(0);
     farm.admin("grant add ci run --vouch --project web").ended(0);
     farm.as_("ci", "submit web/ci.yml --project web").ended(0);
     farm.admin("cancel run-1").ended(0);
@@ -326,6 +330,120 @@ fn resuming_a_restored_farm_stops_the_old_farm_unless_it_is_kept() {
         assert!(!old.0.wait().unwrap().success());
     }
     farm.admin("cache gc").ended(0);
+}
+
+#[test]
+fn new_farm_opens_only_the_default_project_to_every_user() {
+    let farm = Teams::start(&["ada"]);
+    farm.commit("web", SECRETS);
+    farm.admin("project add web").ended(0);
+    farm.as_("ada", "submit web/ci.yml --project web").ended(2).said("project `web` not found");
+    farm.as_("ada", "submit web/ci.yml --project new").ended(2).said("project `new` not found");
+    farm.as_("ada", "submit web/ci.yml").ended(0);
+
+    assert_eq!(farm.admin("status --json").json()["warnings"], serde_json::json!([]));
+    farm.admin("grant add * run --project *").ended(0);
+    farm.admin("status").said("warning: every user can run workflows in every project");
+
+    let unused = Teams::start(&["ada"]);
+    unused.admin("grant remove * --project default").ended(2).said("nothing was changed");
+    unused.admin("grant remove * --project default --yes").ended(0);
+    unused.as_("ada", "secret list").ended(2).said("project `default` not found");
+}
+
+const CACHED: &str = r#"on: push
+jobs:
+  a:
+    runs-on: self-hosted
+    steps:
+      - uses: actions/checkout@v4
+      - run: echo kept
+      - run: tr a-z A-Z < word
+        x-steading: {cache: {inputs: [word]}}
+"#;
+
+#[test]
+fn trusted_run_does_not_reuse_what_a_branch_cached() {
+    let farm = Teams::start(&["ci"]);
+    let _agent = farm.agent("plain", &[]);
+    farm.0.place.write("web/word", "word\n");
+    farm.commit("web", CACHED);
+    farm.admin("project add default").ended(0);
+    farm.admin("grant add ci run --vouch --project default").ended(0);
+    let is_hit = |branch: &str| {
+        let said = farm.as_("ci", &format!("submit web/ci.yml --wait --ref {branch}")).ended(0);
+        said.out.contains("1 cached")
+    };
+    assert_eq!(["topic", "topic", "main", "other"].map(is_hit), [false, true, false, true]);
+}
+
+#[test]
+fn deleted_run_leaves_its_output_in_no_store_of_the_farm() {
+    let farm = Teams::start(&["ada", "bo"]);
+    let _agent = farm.agent("plain", &[]);
+    // Only the steps' output contains the text in capitals.
+    farm.0.place.write("web/word", "hunter22\n");
+    farm.commit("web", CACHED);
+    let holders = || {
+        let mut grep = Command::new("grep");
+        grep.args(["-rl", "HUNTER22", "first", "blobs"]).current_dir(farm.0.place.path());
+        String::from_utf8(grep.output().unwrap().stdout).unwrap()
+    };
+    let submit = || farm.as_("bo", "submit web/ci.yml --wait").ended(0).said("HUNTER22");
+    submit();
+    farm.as_("bo", "submit web/ci.yml --wait").ended(0).said("1 cached");
+    farm.admin("grant add ada manage --project default").ended(0);
+
+    farm.as_("bo", "delete run-1 --yes").ended(2).said("`manage` is required");
+    farm.as_("ada", "delete run-1").ended(2).said("nothing was changed");
+    farm.as_("ada", "delete run-1 --yes").ended(0).said("deleted run-1");
+    farm.as_("bo", "logs run-1").ended(2).said("run-1 not found");
+    // The second run shares log blobs with the first, and keeps them.
+    farm.as_("bo", "logs run-2").ended(0).said("kept").said("HUNTER22");
+    assert_ne!(holders(), "");
+
+    for _repeated in 0..2 {
+        farm.as_("ada", "delete run-2 --yes").ended(0);
+    }
+    assert_eq!(holders(), "");
+    farm.as_("bo", "search HUNTER22").ended(1);
+    farm.as_("ada", "audit --project default").ended(0).said("run.deleted");
+    assert!(!submit().out.contains("1 cached"));
+}
+
+#[test]
+fn agent_without_root_serves_one_project_and_takes_no_imports() {
+    let farm = Teams::start(&[]);
+    let place = farm.0.place.path();
+    farm.commit("web", "on: push\njobs: {a: {runs-on: self-hosted, steps: [{run: 'true'}]}}");
+    // A copy that another user can execute. See `laptop.rs` for why `cp` makes it.
+    let program = place.join("stead");
+    let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stead")).arg(&program).status();
+    assert!(copied.unwrap().success());
+    std::fs::set_permissions(place, std::fs::Permissions::from_mode(0o777)).unwrap();
+    let start = |name: &str, more: &[&str]| {
+        let token = farm.0.token(&["--role", "agent"]);
+        let mut agent = Command::new(&program);
+        agent.args(["agent", "--coordinator", &farm.0.endpoint, "--join", &token]);
+        agent.args(["--data-dir", name, "--name", name]).args(more);
+        agent.current_dir(place).env("HOME", place).stdout(Stdio::null());
+        if nix::unistd::geteuid().is_root() {
+            agent.uid(65_534).gid(65_534);
+        }
+        Running(agent.spawn().unwrap())
+    };
+
+    let _restricted = start("restricted", &[]);
+    farm.admin("submit web/ci.yml --project web --wait").ended(0);
+    farm.admin("submit web/ci.yml --project shop").ended(0);
+    farm.admin("explain run-2").said("serve only another project").said("`--user self`");
+    farm.admin("status").ended(3).said("1 job cannot run on any agent");
+    farm.admin("submit web/ci.yml --project web --wait").ended(0);
+    assert!(!farm.admin("agents --json").out.contains("steading.import"));
+
+    let _unrestricted = start("unrestricted", &["--user", "self"]);
+    farm.admin("watch run-2").ended(0);
+    farm.admin("agents --json").said("steading.import");
 }
 
 /// A farm over mTLS, with clients whose contexts are `NAME.json`.

@@ -347,6 +347,16 @@ impl Store {
         }
     }
 
+    /// Removes a blob even if it is pinned.
+    pub(crate) fn erase(&self, function: DigestFunction, digest: &Digest) {
+        let (shared, key): (&Shared, _) = (&self.0.shared, self.key(function, digest));
+        let _place = shared.remove_from(digest.hash[0]);
+        if self.inode(function, digest).is_ok() {
+            shared.index().remove(&key);
+            scan::unlink(shared, &key, digest.size);
+        }
+    }
+
     /// Of these, what was put [on trial](Store::on_trial) and nobody else wanted since.
     pub fn on_trial_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let index = self.0.shared.index();

@@ -9,7 +9,10 @@ use clap::Command;
 /// Every command, under the task that it belongs to.
 pub const GROUPS: [(&str, &[&str]); 9] = [
     ("Run workflows on this machine", &["run", "lint", "expr", "doctor"]),
-    ("Run workflows on a farm", &["login", "submit", "dispatch", "cancel", "retry", "door"]),
+    (
+        "Run workflows on a farm",
+        &["login", "submit", "dispatch", "cancel", "retry", "delete", "door"],
+    ),
     (
         "Inspect runs",
         &["runs", "watch", "logs", "explain", "summary", "artifacts", "tests", "search", "web"],

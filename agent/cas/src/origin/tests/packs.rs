@@ -33,6 +33,33 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
     assert_eq!(bucket.requests(), 3, "the collector's list, which records there are, and the one");
 }
 
+#[tokio::test]
+async fn erased_blob_leaves_its_pack_unless_a_tree_reaches_it() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let one = coordinator(&bucket, &dir, "one");
+    let mut blobs = numbered(0..100);
+    let [secret, shared] = [blobs[10].0, blobs[20].0];
+    let file =
+        reapi::FileNode { name: "f".into(), digest: Some(reapi_digest(&shared)), ..<_>::default() };
+    let directory = reapi::Directory { files: vec![file], ..<_>::default() };
+    let directory = Bytes::from(prost::Message::encode_to_vec(&directory));
+    let root = digest_of(Blake3, &directory);
+    blobs.push((root, directory));
+    let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+    one.put_hashed(Blake3, blobs).await.unwrap();
+    let before = bucket.paths().await;
+
+    one.erase([secret, shared].into(), [Root::Tree(root)]).await.unwrap();
+
+    let other = coordinator(&bucket, &dir, "other");
+    let _pin = other.bring(Blake3, &digests).await.unwrap();
+    for front in [&one, &other] {
+        assert_eq!(front.store().missing(Blake3, &digests), [secret]);
+    }
+    let after = bucket.paths().await;
+    assert!(before.iter().any(|pack| !after.contains(pack)), "the old pack is gone");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_large_blob_that_many_send_at_once_is_written_once() {
     let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());

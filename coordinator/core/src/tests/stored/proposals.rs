@@ -37,6 +37,7 @@ const RUNS: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::CancelRun { run: run(f), request: a_request(f), reason: f.text() },
     |f| Proposal::ForceCancel { run: run(f), request: a_request(f), reason: f.text() },
     |f| Proposal::RetireRuns { runs: vec![run(f), run(f)] },
+    |f| Proposal::DeleteRun { run: run(f), manifest: digest(f), by: principal(f) },
     |f| Proposal::RetryRun {
         run: run(f),
         request: a_request(f),

@@ -87,6 +87,12 @@ pub(super) fn check(corpus: &mut Corpus) {
         conclusion: Conclusion::Skipped,
         at: time(f),
     });
+    check_row(corpus, run, |f| crate::Deletion {
+        project: project(f),
+        project_id: Some(ProjectId::from_counter(f.n())),
+        manifest: digest(f),
+        at: time(f),
+    });
     check_members(corpus);
     check_projects(corpus);
 }
@@ -269,6 +275,7 @@ fn an_agent(f: &mut Fill) -> Agent {
         leaves: time(f),
         removed,
         earlier_starts: vec![f.n(), f.n()],
+        project: f.since(22, |f| Some(project(f))),
     }
 }
 

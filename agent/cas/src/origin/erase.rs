@@ -1,0 +1,52 @@
+//! Removes blobs immediately, for data that must not wait for the garbage collector.
+
+use std::collections::{BTreeSet, HashSet};
+
+use steading_model::{Digest, DigestFunction};
+
+use super::{Origin, OriginError};
+
+impl Origin {
+    /// Removes these blobs, and rewrites every pack that contains one of them. The caller must
+    /// keep the garbage collector from rewriting packs meanwhile.
+    pub(crate) async fn erase(
+        &self,
+        function: DigestFunction,
+        digests: &HashSet<Digest>,
+    ) -> Result<(), OriginError> {
+        let paths = Vec::from_iter(digests.iter().map(|it| self.blob_path(function, it)));
+        self.remove_all(paths).await?;
+        // A blob can be in several packs, and the next pack is found once the first is gone.
+        let mut visited = BTreeSet::new();
+        loop {
+            self.packs_now(function).await?;
+            let packs: Vec<_> = (digests.iter())
+                .filter_map(|it| Some(self.place_of(function, it)?.0))
+                .filter(|pack| visited.insert(*pack))
+                .collect();
+            if packs.is_empty() {
+                break;
+            }
+            for pack in packs {
+                let mut blobs = self.unpack(function, pack).await?;
+                let before = blobs.len();
+                blobs.retain(|(digest, _)| !digests.contains(digest));
+                if blobs.len() < before {
+                    self.repack(function, blobs, &[pack]).await?;
+                }
+            }
+        }
+        self.note_erased(function, digests);
+        self.begin_epoch().await;
+        Ok(())
+    }
+
+    /// Stops assuming that these blobs exist, and that the action results which refer to them are
+    /// complete.
+    pub(crate) fn note_erased(&self, function: DigestFunction, digests: &HashSet<Digest>) {
+        for digest in digests {
+            self.0.known.remove(self.key(function, digest));
+        }
+        self.doubt();
+    }
+}

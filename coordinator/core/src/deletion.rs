@@ -1,0 +1,54 @@
+//! Runs that a project manager has deleted, typically because a log shows a secret.
+//!
+//! The run's rows go at once, so no API serves the run any more. A small row remains, because
+//! `apply` cannot reach the stores: it tells every coordinator which blobs to remove, and it turns
+//! the step results that the run cached into misses.
+
+use std::sync::Arc;
+
+use steading_model::{Digest, Principal, Right, RunId};
+
+use crate::effect::Rejection;
+use crate::level::LEVEL_FOURTEENTH;
+use crate::rows::Deletion;
+use crate::state::{State, Turn};
+
+/// Most deleted runs that are remembered. The oldest deletion is forgotten first.
+const DELETIONS_MAX: usize = 1_000;
+
+impl State {
+    pub fn deletion(&self, run: RunId) -> Option<&Deletion> {
+        self.deletions.get(&run).map(Arc::as_ref)
+    }
+
+    pub fn deletions(&self) -> impl Iterator<Item = (RunId, &Deletion)> {
+        self.deletions.iter().map(|(run, row)| (*run, row.as_ref()))
+    }
+
+    /// Deletes a finished run and records that in the audit trail.
+    pub(crate) fn delete_run(
+        &mut self,
+        turn: &Turn,
+        id: RunId,
+        manifest: Digest,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_FOURTEENTH)?;
+        let run = self.run(id).ok_or(Rejection::RunUnknown)?;
+        let project = run.definition.request.project.clone();
+        self.check_right(by, project.as_str(), Right::Manage, false)?;
+        if !run.has_ended() {
+            return Err(Rejection::RunGoesOn);
+        }
+        let project_id = run.definition.tenancy.as_ref().map(|it| it.project);
+        let audited_in = self.project(&project).map(|it| it.id);
+        self.audit(turn, ("run.deleted", by.as_str(), audited_in), &[("run", &id.to_string())]);
+        self.forget_run(turn, id);
+        if self.deletions.len() >= DELETIONS_MAX {
+            let oldest = self.deletions().min_by_key(|(_, it)| it.at).map(|(run, _)| run);
+            self.deletions.remove_all(oldest.into_iter().collect());
+        }
+        self.deletions.put(&id, Deletion { project, project_id, manifest, at: turn.now });
+        Ok(())
+    }
+}

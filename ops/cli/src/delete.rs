@@ -1,0 +1,54 @@
+//! `stead delete`: deletes a run, typically because its log shows a secret.
+
+use clap::Args;
+use serde_json::json;
+use steading_proto::v1;
+
+use crate::args::Coordinated;
+use crate::exit::Failure;
+use crate::out;
+use crate::reach::{Reach, run_id};
+use crate::services::Pipelines;
+use crate::text::clean;
+
+#[derive(Args, Debug)]
+pub struct Delete {
+    /// Run ID, such as run-7 or 7
+    pub run: String,
+    /// Confirm the deletion; without this option, only show what would be deleted
+    #[arg(long)]
+    pub yes: bool,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub coordinated: Coordinated,
+}
+
+/// Deletes the run and waits until its logs are gone from the stores.
+///
+/// # Errors
+///
+/// [`Failure`] without `--yes`, or if the farm refuses or does not respond.
+pub(crate) async fn run(args: Delete) -> Result<(), Failure> {
+    let id = run_id(&args.run)?;
+    let reach = Reach::surely(&args.coordinated).await?;
+    reach
+        .ask_and_stop(async |reach| {
+            if !args.yes {
+                let project = clean(&reach.run(id).await?.project).into_owned();
+                return Err(Failure::usage(format!(
+                    "this would permanently delete {id} of project `{project}` with its logs, \
+                     artifacts and cached step results; nothing was changed\n  \
+                     hint: pass --yes to confirm"
+                )));
+            }
+            let request = v1::DeleteRunRequest { run_id: id.counter() };
+            reach.ask("delete the run", &request, Pipelines::delete_run).await
+        })
+        .await?;
+    match args.json {
+        true => out::line(json!({ "run": id.to_string(), "deleted": true })),
+        false => out::line(format_args!("deleted {id}")),
+    }
+}
