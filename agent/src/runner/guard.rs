@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_pipeline::credentials::{SecretNames, TOKEN, is_credential};
+use steading_pipeline::credentials::{SecretNames, TOKEN, is_implicit};
 use steading_pipeline::job::JobSpec;
 use steading_proto::v1;
 use tokio::sync::OnceCell;
@@ -46,7 +46,7 @@ impl Guard {
         }
         let given = || secrets.iter().filter(|(_, value)| !value.is_empty());
         let token = given().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
-        let guarded = given().filter(|(name, _)| is_credential(name) && !repeatable.contains(name));
+        let guarded = given().filter(|(name, _)| !is_implicit(name) && !repeatable.contains(name));
         let guarded = Vec::from_iter(guarded.map(|(name, _)| name));
         let has_guarded = |read: &dyn Fn() -> SecretNames| {
             let read = (!guarded.is_empty()).then(read);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use steading_cas::client::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
+use steading_pipeline::credentials::{TOKEN, is_implicit};
 use steading_pipeline::{CacheMode, refs_of};
 
 use super::held::Held;
@@ -38,13 +39,19 @@ impl Stored {
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
         // Build tools store their logs unmasked, and forks can read the entries.
         let expires = |name: &str| job.spec.hired.is_some() && FORGE_TOKENS.contains(&name);
-        let has_credentials = job.spec.has_identity() || job.secrets.keys().any(|it| !expires(it));
+        let lasting = || job.secrets.iter().filter(|(name, _)| !expires(name));
+        let has_credentials =
+            job.spec.has_identity() || lasting().any(|(name, _)| !is_implicit(name));
+        let token = lasting().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
+        let token = token.map(|(_, value)| value.trim().to_owned());
+        let token = token.filter(|it| is_remote && job.spec.cache_mode.is_none() && !it.is_empty());
         let mode = job.spec.cache_mode.unwrap_or(if is_remote && has_credentials {
             CacheMode::Read
         } else {
             CacheMode::Write
         });
-        let door = |scope| Arc::new(JobDoor::new(job.blobs.clone(), actions.clone(), scope, mode));
+        let door =
+            |scope| Arc::new(JobDoor::new(job.blobs.clone(), actions.clone(), scope, mode, token));
         Self { behind, door: scope.map(door) }
     }
 

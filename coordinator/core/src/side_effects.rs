@@ -7,7 +7,6 @@
 //! Deployment jobs and jobs from runner bridges follow their own, stricter rules
 //! (`State::may_deploy_again` and `State::may_begin_again`).
 
-use steading_model::codec::record;
 use steading_model::{JobId, Trust};
 
 use crate::effect::{Effect, Rejection};
@@ -17,18 +16,6 @@ use crate::proposal::Lease;
 use crate::rows::{Job, Run};
 use crate::state::{State, Turn};
 use crate::tenancy::ValueKind;
-
-/// The credentials that a job's steps may be given. Placement uses this estimate, and `apply` does
-/// not.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Credentials {
-    /// The job may have side effects whichever secrets its project has.
-    pub always: bool,
-    /// Otherwise it may have side effects if its run receives one of these project secrets.
-    pub secrets: Vec<String>,
-}
-
-record! { Credentials { always, secrets } }
 
 /// Whether the farm retries a job automatically after losing its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

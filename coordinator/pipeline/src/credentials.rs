@@ -11,7 +11,6 @@ use serde::Serialize;
 use crate::expression::Members;
 use crate::job::{JobSpec, StepKind, StepSpec};
 use crate::rights::{ID_TOKEN, Level};
-use crate::secrets::is_unnamed;
 use crate::uses::ActionReference;
 
 /// The name of the secret that `github.token` holds.
@@ -109,7 +108,7 @@ impl JobSpec {
     /// Estimates the job's credentials before its steps are evaluated. `read` holds the secrets
     /// that its steps read, and `renamed` is set if a calling job chooses their values.
     pub(crate) fn credentials(&self, read: &SecretNames, renamed: bool) -> Option<Credentials> {
-        let secrets = read.names.iter().flatten().filter(|name| !is_unnamed(name));
+        let secrets = read.names.iter().flatten().filter(|name| !is_implicit(name));
         let mut secrets = BTreeSet::from_iter(secrets.cloned());
         let is_unknown = read.names.is_none() || renamed && !secrets.is_empty();
         let always = self.repeatable == Some(false) || self.has_identity() || is_unknown;
@@ -124,10 +123,11 @@ impl JobSpec {
     }
 }
 
-/// Whether a secret of this name is a credential in itself. The forge token is one only with
-/// declared write permissions, and the debug switches never are.
-pub fn is_credential(secret: &str) -> bool {
-    !is_unnamed(secret)
+/// Whether every job receives this secret without naming it. Such a secret is not a credential in
+/// itself: the forge token is one only with declared write permissions.
+pub fn is_implicit(secret: &str) -> bool {
+    let implicit = [TOKEN, "ACTIONS_RUNNER_DEBUG", "ACTIONS_STEP_DEBUG"];
+    implicit.iter().any(|name| secret.eq_ignore_ascii_case(name))
 }
 
 fn read_strings(value: &serde_json::Value, members: &mut Members) {

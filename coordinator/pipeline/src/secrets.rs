@@ -2,23 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::credentials::TOKEN;
+use crate::credentials::is_implicit;
 use crate::expression::{Contexts, Nothing, Value, interpolate};
 use crate::job::JobSpec;
-
-/// What every job gets, called or not, without naming it: agents ask for these themselves.
-const UNNAMED: [&str; 3] = [TOKEN, "ACTIONS_RUNNER_DEBUG", "ACTIONS_STEP_DEBUG"];
-
-pub(crate) fn is_unnamed(name: &str) -> bool {
-    UNNAMED.iter().any(|unnamed| name.eq_ignore_ascii_case(unnamed))
-}
 
 impl JobSpec {
     /// Whether [`JobSpec::visible_secrets`] may have a use for the run's secret of this name.
     pub fn may_read(&self, name: &str) -> bool {
         let is_named =
             self.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()));
-        is_named || is_unnamed(name) || !self.secrets.is_empty()
+        is_named || is_implicit(name) || !self.secrets.is_empty()
     }
 
     /// Of the run's secrets those that the job may see and names, under the names that it knows.
@@ -39,7 +32,7 @@ impl JobSpec {
             }
             contexts.set("secrets", Value::strings(&visible));
             let mut inner = visible.clone();
-            inner.retain(|name, _| is_unnamed(name));
+            inner.retain(|name, _| is_implicit(name));
             for (name, text) in &scope.secrets {
                 // What an expression says of itself may hold a secret.
                 let value = interpolate(&text.value, &contexts, &Nothing).map_err(|_| {
@@ -55,7 +48,7 @@ impl JobSpec {
             visible = inner;
         }
         if let Some(named) = &self.reads_secrets {
-            visible.retain(|name, _| is_unnamed(name) || named.contains(&name.to_lowercase()));
+            visible.retain(|name, _| is_implicit(name) || named.contains(&name.to_lowercase()));
         }
         Ok(visible)
     }

@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use super::files::quoted;
 use super::index::Filtered;
-use super::repository::quoted;
 
 /// The file in the repository's tree that holds [`Local`].
 pub(super) const FACTS: &str = "local";
@@ -35,6 +35,8 @@ const FROM_FORGE: &str = "forge\n";
 pub(super) struct Local {
     /// The files differ from the run's commit.
     pub(super) is_dirty: bool,
+    /// No branch of the remote contains the run's commit.
+    pub(super) is_unpushed: bool,
     pub(super) filtered: Filtered,
     /// The remote's branches with their commits, as the clone last fetched them.
     pub(super) tracked: BTreeMap<String, String>,
@@ -66,6 +68,7 @@ impl Local {
     pub(super) fn encode(local: Option<&Self>) -> String {
         let Some(local) = local else { return FROM_FORGE.to_owned() };
         let mut text = String::from(if local.is_dirty { "dirty\n" } else { "" });
+        text += if local.is_unpushed { "unpushed\n" } else { "" };
         text += match local.filtered {
             Filtered::No => "",
             Filtered::Large => "lfs\n",
@@ -82,6 +85,7 @@ impl Local {
         for line in text.lines() {
             match line {
                 "dirty" => local.is_dirty = true,
+                "unpushed" => local.is_unpushed = true,
                 "lfs" => local.filtered = Filtered::Large,
                 "filtered" => local.filtered = Filtered::Otherwise,
                 _ => local.tracked.extend(
@@ -105,10 +109,10 @@ impl Local {
         }
     }
 
-    /// The settings for [`PIN_HOOK`], if the remote's `branch` is not at `commit`.
+    /// The settings for [`PIN_HOOK`], if the run's `commit` on `branch` is not pushed.
     pub(super) fn pin(&self, branch: &str, commit: &str) -> Option<String> {
         let pushed = self.tracked.get(branch).map_or("", String::as_str);
-        (!branch.is_empty() && !self.tracked.is_empty() && pushed != commit).then(|| {
+        (!branch.is_empty() && self.is_unpushed).then(|| {
             let value = quoted(&format!("refs/remotes/origin/{branch} {commit} {pushed}"));
             format!("{PIN_SECTION}\n\tunpushed = {value}\n")
         })

@@ -8,6 +8,7 @@
 //! With a source its repository may go along, as much of it as checkouts ask for: see
 //! [`History`] and [`lay_out`].
 
+mod files;
 mod git;
 mod history;
 mod index;
@@ -37,10 +38,11 @@ use crate::tree::{
 };
 use steading_model::Digest;
 
+pub use files::quoted;
 pub use git::GitDirs;
 pub use history::History;
 pub use local::{PushRefusal, Upstream};
-pub use repository::{Depth, Head, Laid, lay_out, quoted};
+pub use repository::{Depth, Head, Laid, lay_out};
 pub use reuse::{is_checkout_of, reuse};
 pub use submodules::lay_out_submodules;
 

@@ -31,21 +31,18 @@
 //! file may contain decrypted data, which must not be committed.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nix::fcntl::{OFlag, openat};
-use nix::sys::stat::Mode;
 use steading_model::{Digest, DigestFunction};
 
+use super::files::{put, put_with_mode, quoted};
 use super::local::{FACTS, Local, PIN_HOOK, PushRefusal, Upstream};
 use super::{index, reuse};
 use crate::dir::{Dir, Kind};
 use crate::remove::remove_at;
 use crate::store::Store;
-use crate::sys;
 use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, wire_digest};
 
 pub(super) const OBJECTS: &str = "objects";
@@ -333,39 +330,6 @@ fn branch_config(branch: &str) -> String {
 fn as_git_writes(value: &str) -> String {
     let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !"#;\"\\".contains(c);
     if value.chars().all(is_plain) { value.to_owned() } else { quoted(value) }
-}
-
-/// A value of git's configuration.
-pub fn quoted(value: &str) -> String {
-    let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    format!("\"{value}\"")
-}
-
-/// Writes a file, replacing whatever has its name.
-pub(super) fn put(
-    folder: &Dir,
-    name: &str,
-    bytes: &[u8],
-    owner: Option<(u32, u32)>,
-) -> io::Result<()> {
-    put_with_mode(folder, name, bytes, 0o644, owner)
-}
-
-fn put_with_mode(
-    folder: &Dir,
-    name: &str,
-    bytes: &[u8],
-    mode: u32,
-    owner: Option<(u32, u32)>,
-) -> io::Result<()> {
-    folder.remove(name)?;
-    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
-    let mode = Mode::from_bits_truncate(mode);
-    let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
-    // Whatever the umask is.
-    nix::sys::stat::fchmod(&file, mode)?;
-    sys::give(&file, owner)?;
-    file.write_all(bytes)
 }
 
 #[cfg(test)]

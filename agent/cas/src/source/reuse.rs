@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use super::files::{put, quoted};
 use super::local::{PIN_SECTION, REFUSAL_SECTION};
-use super::repository::{put, quoted};
 use crate::dir::Dir;
 
 /// Largest file of a job's `.git` that is read, in bytes.
@@ -92,7 +92,7 @@ fn lasting_settings(config: &str, credentials: &str) -> String {
     let lasting = config.split_inclusive('\n').filter(|line| {
         let line = line.trim_start();
         if line.starts_with('[') {
-            section = line;
+            section = line.trim_end();
         }
         let key = line.split('=').next().unwrap_or_default().trim_end().to_ascii_lowercase();
         let is_dropped = ["[branch ", PIN_SECTION, REFUSAL_SECTION]

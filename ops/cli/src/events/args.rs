@@ -144,6 +144,8 @@ pub enum NotifyVerb {
         /// JSON template to send instead of the default body; its strings can contain placeholders
         /// such as {{text}} (a one-line message), {{url}} (a link to the web UI) and {{end}} (the
         /// event name)
+        ///
+        /// Chat markup in a value is neutralized. Write {{NAME | raw}} to get the exact value.
         #[arg(long, value_name = "JSON")]
         body: Option<String>,
     },

@@ -12,7 +12,7 @@ use super::super::memory::Pack;
 use super::super::{SourceError, is_below};
 use super::{FUNCTION, Taking};
 use crate::name::{os, text_of};
-use crate::source::repository;
+use crate::source::files;
 use crate::tree::{Entry, Folder};
 
 /// In a `.gitattributes` that names filters.
@@ -179,5 +179,5 @@ impl Taking<'_> {
 
 /// A path as git reads it from a line.
 fn quoted(path: &str) -> String {
-    if path.contains(['\n', '"', '\\']) { repository::quoted(path) } else { path.to_owned() }
+    if path.contains(['\n', '"', '\\']) { files::quoted(path) } else { path.to_owned() }
 }

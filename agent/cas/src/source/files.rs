@@ -1,0 +1,43 @@
+//! Writes the files of a `.git` directory without running Git.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
+
+use crate::dir::Dir;
+use crate::sys;
+
+/// Quotes a value for a Git configuration file.
+pub fn quoted(value: &str) -> String {
+    let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("\"{value}\"")
+}
+
+/// Writes a file, replacing whatever has its name.
+pub(super) fn put(
+    folder: &Dir,
+    name: &str,
+    bytes: &[u8],
+    owner: Option<(u32, u32)>,
+) -> io::Result<()> {
+    put_with_mode(folder, name, bytes, 0o644, owner)
+}
+
+pub(super) fn put_with_mode(
+    folder: &Dir,
+    name: &str,
+    bytes: &[u8],
+    mode: u32,
+    owner: Option<(u32, u32)>,
+) -> io::Result<()> {
+    folder.remove(name)?;
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
+    let mode = Mode::from_bits_truncate(mode);
+    let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
+    // Whatever the umask is.
+    nix::sys::stat::fchmod(&file, mode)?;
+    sys::give(&file, owner)?;
+    file.write_all(bytes)
+}
