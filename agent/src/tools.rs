@@ -5,12 +5,17 @@
 //! the job starts, and the access expires with the job. On a farm, a job with credentials gets
 //! read-only access unless it sets `cache-mode`, because secrets cannot be masked in a tool's
 //! archives.
+//!
+//! The forge token is an exception. Every job receives it, and most setup actions take it as a
+//! default input, so that rule would keep the cache empty. The token counts only where a step is
+//! given it (see [`JobDoor::stop_writes_for`] and [`JobDoor::pause_writes_for`]).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use steading_base::random_bytes;
@@ -45,6 +50,12 @@ pub struct JobDoor {
     actions: Actions,
     scope: String,
     mode: CacheMode,
+    /// The forge token, if steps that hold it must not write the cache.
+    forge_token: Option<String>,
+    /// Writes are paused while a clone of this exists.
+    pauses: Arc<()>,
+    /// The clone that pauses writes for the rest of the job.
+    stopped: OnceLock<Arc<()>>,
     open: OnceCell<Open>,
 }
 
@@ -58,8 +69,33 @@ pub(crate) struct Open {
 
 impl JobDoor {
     /// `scope`: the REAPI instance name below which the job's tools have theirs.
-    pub(crate) fn new(blobs: Blobs, actions: Actions, scope: String, mode: CacheMode) -> Self {
-        Self { blobs, actions, scope, mode, open: OnceCell::new() }
+    pub(crate) fn new(
+        blobs: Blobs,
+        actions: Actions,
+        scope: String,
+        mode: CacheMode,
+        forge_token: Option<String>,
+    ) -> Self {
+        let (pauses, stopped) = (Arc::default(), OnceLock::new());
+        Self { blobs, actions, scope, mode, forge_token, pauses, stopped, open: OnceCell::new() }
+    }
+
+    /// Makes the cache read-only for the rest of the job if a step's script or environment holds
+    /// the forge token. The step could leave the token in a file or in a background process.
+    pub(crate) fn stop_writes_for(&self, texts: impl Iterator<Item = impl AsRef<str>>) {
+        if let Some(pause) = self.pause_writes_for(texts) {
+            self.stopped.get_or_init(|| pause);
+        }
+    }
+
+    /// Makes the cache read-only until the result is dropped if an action's inputs hold the forge
+    /// token.
+    pub(crate) fn pause_writes_for(
+        &self,
+        mut texts: impl Iterator<Item = impl AsRef<str>>,
+    ) -> Option<Arc<()>> {
+        let token = self.forge_token.as_deref()?;
+        texts.any(|text| text.as_ref().contains(token)).then(|| Arc::clone(&self.pauses))
     }
 
     /// Whether it is closed, and a step that says these things in this workspace wants it open.
@@ -94,6 +130,7 @@ impl JobDoor {
                 scope: self.scope.clone(),
                 reads,
                 writes,
+                pauses: Arc::downgrade(&self.pauses),
             };
             let door = Door::new(&self.blobs, &self.actions, opening).map_err(io::Error::other)?;
             prepare(address, token.clone()).await?;
@@ -130,6 +167,9 @@ impl JobDoor {
             None if misses > 0 && !self.mode.writes() => Some(format!(
                 "[steading] {counts}; the cache is read-only for this job because of its credentials \
                  or its `cache-mode`"
+            )),
+            None if misses > 0 && self.stopped.get().is_some() => Some(format!(
+                "[steading] {counts}; the cache became read-only when a step received GITHUB_TOKEN"
             )),
             None => (hits + misses + kept > 0).then(|| format!("[steading] {counts}")),
         }

@@ -79,6 +79,8 @@ pub struct Opening {
     pub reads: bool,
     /// How much may go to the farm through it, bytes. Nothing can be put where this is zero.
     pub writes: u64,
+    /// Writes are paused while this has more than one strong reference.
+    pub pauses: Weak<()>,
 }
 
 /// A door. Clones share it.
@@ -97,6 +99,7 @@ struct Lock {
     scope: String,
     reads: bool,
     writes: bool,
+    pauses: Weak<()>,
 }
 
 impl Door {
@@ -119,13 +122,14 @@ impl Door {
             Actions::Local(own) => own.clone().unsynced(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
-        let Opening { tokens, tokens_in, scope, reads, writes } = opening;
+        let Opening { tokens, tokens_in, scope, reads, writes, pauses } = opening;
         let farm = blobs
             .remote()
             .map(|it| Arc::new(Upstream::new(store.clone(), it.clone(), actions.clone(), writes)));
         let writes = writes > 0;
         let tokens = tokens.iter().map(|token| blake3::hash(token.as_bytes())).collect();
-        let lock = Arc::new(Lock { tokens, tokens_in, space: store.space(), scope, reads, writes });
+        let space = store.space();
+        let lock = Arc::new(Lock { tokens, tokens_in, space, scope, reads, writes, pauses });
         Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
     }
 
@@ -230,6 +234,10 @@ impl Lock {
         self.tokens.contains(&token) || self.tokens_in.as_ref().is_some_and(is_new)
     }
 
+    fn may_write(&self) -> bool {
+        self.writes && self.pauses.strong_count() <= 1
+    }
+
     fn scope(&self, tool: &str) -> Scope {
         Scope { space: self.space, name: format!("{}/{tool}", self.scope) }
     }
@@ -242,7 +250,7 @@ impl Lock {
             );
             return Err(Status::unauthenticated(hint));
         }
-        match writes && !self.writes {
+        match writes && !self.may_write() {
             true => Err(Status::permission_denied(
                 "the cache is read-only for this job because of its `cache-mode` or because it \
                  receives credentials; set `cache-mode: write` to allow writes",

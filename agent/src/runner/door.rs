@@ -1,10 +1,10 @@
-//! When a job's door for build tools opens.
+//! Decides when a job's cache proxy starts, and which steps may write to it.
 
 use std::io;
 
 use steading_pipeline::job::StepKind;
 
-use super::given::Work;
+use super::given::{Work, environment};
 use crate::tools::own_server;
 
 /// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that
@@ -42,4 +42,12 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
              {error}"
         )),
     }
+}
+
+/// Makes the cache read-only if the step's environment or `script` holds the forge token.
+pub(super) fn stop_writes_for_token(work: &Work<'_, '_, '_>, script: &str) {
+    let Some(door) = &work.host.cache.door else { return };
+    // The environment is built only if the job has a token.
+    let values = std::iter::once_with(|| environment(work)).flatten().map(|(_, value)| value);
+    door.stop_writes_for(values.chain([script.to_owned()]));
 }

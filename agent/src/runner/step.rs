@@ -9,7 +9,7 @@ use steading_pipeline::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::cached::{begin_dated, through_cache};
-use super::door::offer_door;
+use super::door::{offer_door, stop_writes_for_token};
 use super::effects::Effects;
 use super::end::{Executed, StepEnd, out_of_memory};
 use super::given::{Call, Given, Program, Script, Work, environment};
@@ -87,6 +87,9 @@ async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
         }
         (_, Some(call)) => {
             wait_for_record(&mut work, call.texts()).await?;
+            stop_writes_for_token(&work, "");
+            let door = work.host.cache.door.as_ref();
+            let _pause = door.and_then(|door| door.pause_writes_for(call.texts()));
             begin_processes(work.state, mark_of(work.state, given, call.parts())).await;
             run_call(work, call).await
         }
@@ -98,6 +101,7 @@ async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
             let script = work.state.evaluate(evaluate).await.map_err(StepEnd::failure)?;
             let parts = [&script.text, &script.working_directory];
             wait_for_record(&mut work, parts.into_iter()).await?;
+            stop_writes_for_token(&work, &script.text);
             let mark = mark_of(work.state, given, parts.into_iter().chain(&script.shell.template));
             let why = match Box::pin(through_cache(work.lend(), &script, mark)).await {
                 Ok(done) => return done,

@@ -138,7 +138,8 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     let channel = farm.coordinators.channel();
     let blobs = Blobs::Tiered { local, remote: farm.coordinators.uploads(args.project.clone()) };
     let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
-    let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX };
+    let pauses = std::sync::Weak::new();
+    let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX, pauses };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
     let mut signals = Signals::catch()?.with_hangup()?;

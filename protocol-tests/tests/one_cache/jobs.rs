@@ -276,26 +276,44 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
 }
 
 #[test]
-fn a_job_with_only_a_forge_token_or_an_identity_does_not_write_the_tool_cache() {
-    if !has("curl") {
+fn the_forge_token_stops_tool_cache_writes_only_where_a_step_is_given_it() {
+    if !has("curl") || !has("node") {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
-    let _agent = cluster.start_agent("a", 1, &[]);
-    let token = ["--secret", "GITHUB_TOKEN=a-long-token"];
-    for (run, (setting, more, want)) in [
-        ("permissions: {contents: read}", &token[..], "0 stored; the cache is read-only"),
-        ("permissions: {id-token: write}", &[], "0 stored; the cache is read-only"),
-        ("cache-mode: write", &token, "1 stored"),
+    let _agent = cluster.start_agent("a", 1, &["--actions", "*=/forge"]);
+    let build = r#"ask() { curl -s -H "authorization: Bearer $TURBO_TOKEN" "$@"; }
+        ask "$TURBO_API/v8/artifacts/missing"
+        ask -X PUT -d entry "$TURBO_API/v8/artifacts/$GITHUB_RUN_ID-$1""#;
+    let action = "name: a\ndescription: a\ninputs: {token: {default: '${{ github.token }}'}}\n\
+                  runs: {using: node24, main: a.js}";
+    let files = [
+        ("turbo.json", "{}"),
+        ("build.sh", build),
+        ("a/action.yml", action),
+        ("a/a.js", "require('child_process').execSync('sh build.sh action')"),
+    ];
+    let in_env = "{run: sh build.sh first, env: {T: '${{ github.token }}'}}";
+    let stopped = "0 stored; the cache became read-only";
+    for (run, (setting, first, want)) in [
+        ("", "run: sh build.sh first", "2 stored"),
+        ("", "uses: ./a", "1 stored"),
+        ("", "{uses: ./a, with: {token: none}}", "2 stored"),
+        ("", in_env, stopped),
+        ("", "run: test -n '${{ secrets.GITHUB_TOKEN }}'", stopped),
+        ("cache-mode: write", in_env, "2 stored"),
+        ("permissions: {id-token: write}", "run: 'true'", "0 stored; the cache is read-only"),
     ]
     .into_iter()
     .enumerate()
     {
-        let workflow = format!("{setting}\n{TOOL}");
-        let project =
-            cluster.farm().project(&format!("web{run}"), &workflow, &[("turbo.json", "{}")]);
-        submit(&cluster, &project, &[more, &["--ref", "main"]].concat());
+        let workflow = format!(
+            "{setting}\non: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n    \
+             - uses: actions/checkout@v4\n    - {first}\n    - run: sh build.sh last\n"
+        );
+        let project = cluster.farm().project(&format!("web{run}"), &workflow, &files);
+        submit(&cluster, &project, &["--secret", "GITHUB_TOKEN=a-long-token", "--ref", "main"]);
         let log = cluster.stead(&["logs", &(run + 1).to_string()]);
-        assert!(log.contains(want), "{setting}: {log}");
+        assert!(log.contains(want), "{setting} {first}: {log}");
     }
 }

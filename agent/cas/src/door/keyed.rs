@@ -115,7 +115,7 @@ impl Door {
                     .unwrap_or_else(|| plain(StatusCode::NOT_FOUND))
             }
             ("GET" | "HEAD", ..) => plain(StatusCode::NOT_FOUND),
-            ("PUT", ..) if self.lock.writes && key != PROBE => {
+            ("PUT", ..) if self.lock.may_write() && key != PROBE => {
                 if let Err(error) = self.put(&scope, &action, &head.headers, &mut body).await {
                     tracing::warn!(tool, why = in_one_line(&error), "cannot store a cache entry");
                     self.farm.iter().for_each(|farm| farm.lose(in_one_line(&error)));

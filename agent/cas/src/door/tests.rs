@@ -349,6 +349,7 @@ impl Farm {
             scope: "web/own".into(),
             reads: true,
             writes,
+            pauses: Weak::new(),
         };
         let door = Door::new(&blobs, &Actions::remote(way), opening).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
