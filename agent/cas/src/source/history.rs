@@ -181,7 +181,11 @@ impl Taking<'_> {
         let mut folder = Folder::default();
         let (mut roots, mut shallow) = (BTreeSet::from([self.commit.to_owned()]), BTreeSet::new());
         let (tracked, mut inner) = (self.tracked(), BTreeSet::new());
-        let unpushed = self.unpushed(&tracked)?;
+        let mut unpushed = self.unpushed(&tracked)?;
+        let is_unpushed = !unpushed.is_empty();
+        if unpushed.len() > UNPUSHED_MAX {
+            unpushed.clear();
+        }
         for depth in &self.wanted.depths {
             let mut end = self.end(*depth, &refs, &cut)?;
             let name = depth.name();
@@ -227,7 +231,8 @@ impl Taking<'_> {
         }
         folder.insert(INDEX, file(self.store, &index)?)?;
         let is_dirty = self.state.dirty || self.state.head.as_deref() != Some(self.commit);
-        let local = (!self.wanted.is_from_forge).then_some(Local { is_dirty, filtered, tracked });
+        let local = Local { is_dirty, is_unpushed, filtered, tracked };
+        let local = (!self.wanted.is_from_forge).then_some(local);
         folder.insert(FACTS, file(self.store, Local::encode(local.as_ref()).as_bytes())?)?;
         Ok(tree::save(self.store, &folder)?.root)
     }
@@ -244,7 +249,7 @@ impl Taking<'_> {
     }
 
     /// The run's commit and its ancestors that no branch of the remote contains, each followed by
-    /// its parents. Empty if the clone tracks no branch, or has more than [`UNPUSHED_MAX`] of them.
+    /// its parents. At most one more than [`UNPUSHED_MAX`]. Empty if the clone tracks no branch.
     fn unpushed(&self, tracked: &BTreeMap<String, String>) -> Result<Vec<String>, SourceError> {
         let is_pushed = self.wanted.is_from_forge || tracked.values().any(|it| it == self.commit);
         if is_pushed || tracked.is_empty() {
@@ -254,8 +259,7 @@ impl Taking<'_> {
         let input = self.input(pushed.iter().map(String::as_str).chain([self.commit]))?;
         let most = format!("--max-count={}", UNPUSHED_MAX + 1);
         let listed = self.git.run_with("rev-list", &[&most, "--parents", "--stdin"], input)?;
-        let lines = Vec::from_iter(String::from_utf8_lossy(&listed).lines().map(str::to_owned));
-        Ok(if lines.len() > UNPUSHED_MAX { Vec::new() } else { lines })
+        Ok(String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect())
     }
 
     /// The refs that a clone of the person's repository would get. What the forge is known to

@@ -113,6 +113,28 @@ fn a_step_that_fetches_branches_to_compare_them_sees_unpushed_commits() {
     clone.run().ended(0).said("| changed b c.");
 }
 
+#[test]
+fn a_fetch_shows_newer_commits_to_a_run_that_is_behind_origin() {
+    let clone = Cloned::new();
+    clone.push_from_elsewhere("d", "theirs");
+    git(&clone.place, &["fetch", "-q"]);
+    let steps = "- uses: actions/checkout@v6
+        - run: git fetch && git cat-file -e origin/main:d";
+    clone.place.write("ci.yml", pipeline(steps));
+    clone.run().ended(0);
+}
+
+#[test]
+fn a_second_checkout_drops_the_ssh_command_of_the_first() {
+    let clone = Cloned::new();
+    let steps = "- {uses: actions/checkout@v6, with: {ssh-key: key}}
+        - run: git config core.sshCommand
+        - uses: actions/checkout@v6
+        - run: '! git config core.sshCommand'";
+    clone.place.write("ci.yml", pipeline(steps));
+    clone.run().ended(0);
+}
+
 /// A clone whose `main` and `v1.0` are pushed. Git ignores its workflow.
 struct Cloned {
     place: Place,
