@@ -31,8 +31,8 @@ use crate::part;
 use crate::played::{self, Event, Known};
 use crate::services::Pipelines;
 use crate::text::{clean, count, full_ref};
-pub(crate) use remote::name_of;
-use remote::{remote, repository, url_of};
+pub(crate) use remote::{name_of, url_of};
+use remote::{remote, repository};
 
 /// Warnings that are shown before a run begins: it is not what somebody asked for.
 const WARNINGS_MAX: usize = 3;

@@ -152,6 +152,15 @@ fn actions_are_pointed_at_the_forge_that_origin_is_on() {
         git(&place, &["config", "remote.origin.url", origin]);
         place.run(&["run", file, "--verbose"]).ended(0).said(&format!("| {want}\n"));
     }
+
+    place.write("bin/ssh", "#!/bin/sh\necho hostname github.com\n");
+    let bin = place.path().join("bin");
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(bin.join("ssh"), mode).unwrap();
+    git(&place, &["config", "remote.origin.url", "git@github.example:o/r"]);
+    let mut run = place.stead(&["run", "ci.yml", "--verbose"]);
+    run.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+    crate::support::Said::of(run.output().unwrap()).ended(0).said("| https://github.com ");
 }
 
 #[test]

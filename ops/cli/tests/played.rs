@@ -266,7 +266,16 @@ fn a_fork_that_another_ci_system_submits_is_untrusted() {
     place.write("fork.json", r#"{"pull_request": {"head": {"repo": {"full_name": "eve/r"}}}}"#);
     let buildkite = "BUILDKITE_PULL_REQUEST=7 BUILDKITE_REPO=git@f.example:o/r.git";
     let gitlab = "CI_MERGE_REQUEST_PROJECT_ID=1 CI_MERGE_REQUEST_SOURCE_PROJECT_ID";
+    let plugin = "gitlabSourceRepoHttpUrl=https://f.example/a/o/r.git gitlabTargetRepoHttpUrl";
+    let gerrit = "GERRIT_CHANGE_NUMBER=7 GERRIT_EVENT_TYPE";
     for (env, more, is_untrusted) in [
+        (format!("{plugin}="), "", false),
+        (format!("{plugin}= gitlabMergeRequestIid=7"), "", true),
+        (format!("{plugin}=https://f.example/a/o/r.git gitlabMergeRequestIid=7"), "", false),
+        (format!("{plugin}=https://f.example/o/r.git gitlabMergeRequestIid=7"), "", true),
+        ("ghprbPullId=7 ghprbGhRepository=o/r ghprbAuthorRepoGitUrl=".to_owned(), "", true),
+        (format!("{gerrit}=patchset-created"), "", true),
+        (format!("{gerrit}=change-merged"), "", false),
         ("CHANGE_FORK=eve".to_owned(), "", true),
         ("CHANGE_FORK=eve".to_owned(), "--trust own", true),
         ("GITHUB_EVENT_PATH=fork.json GITHUB_REPOSITORY=o/r".to_owned(), "", true),

@@ -43,7 +43,11 @@ pub(super) fn remote(source: &Path) -> Option<String> {
         .find_map(|line| line.trim().strip_prefix("url")?.trim_start().strip_prefix('='))?
         .trim();
     if !url_of(url).is_empty() {
-        return Some(url.to_owned());
+        // An SSH alias for GitHub can look like a host name, as `github.work` does.
+        let is_ssh = !url.starts_with("http") && url_of(url).starts_with("https://");
+        let resolved = (is_ssh && !url.contains("github.com")).then(|| resolve_alias(url));
+        let on_github = resolved.flatten().filter(|it| it.starts_with("https://github.com/"));
+        return on_github.or_else(|| Some(url.to_owned()));
     }
     // It may be short for another by `url.BASE.insteadOf`, where people keep tokens, too.
     let long = played::git(source, &["remote", "get-url", "--", &name]);
@@ -62,7 +66,7 @@ pub(crate) fn name_of(url: &str) -> Option<String> {
 
 /// Where jobs find the repository. They have no keys of the person's, but may have a token: so
 /// what goes by ssh goes by https for them. Empty where only the person's own settings know the host.
-pub(super) fn url_of(remote: &str) -> String {
+pub(crate) fn url_of(remote: &str) -> String {
     let of_host = |host: &str, path: &str| match host.contains('.') {
         true => format!("https://{host}{path}"),
         false => String::new(),

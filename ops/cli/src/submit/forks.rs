@@ -8,7 +8,7 @@ use steading_pipeline::event::is_untrusted;
 
 use crate::args::Trust;
 use crate::guest::variable;
-use crate::submission::name_of;
+use crate::submission::{name_of, url_of};
 
 /// Set only for a pull request from a fork.
 const FORK_FLAGS: [&str; 3] = [
@@ -31,13 +31,15 @@ const REPOSITORIES: [(&str, &str); 8] = [
 ];
 
 /// Set for every pull request. They decide only if nothing names the source repository.
-const PULL_REQUEST_FLAGS: [&str; 6] = [
+const PULL_REQUEST_FLAGS: [&str; 8] = [
     "GITHUB_HEAD_REF",
     "CI_MERGE_REQUEST_PROJECT_ID",
     "BUILDKITE_PULL_REQUEST",
     "DRONE_PULL_REQUEST",
     "CI_COMMIT_PULL_REQUEST", // Woodpecker
     "GERRIT_CHANGE_NUMBER",
+    "ghprbPullId",
+    "gitlabMergeRequestIid",
 ];
 
 /// The payload file of GitHub, Gitea and Forgejo Actions.
@@ -60,14 +62,17 @@ pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
     }
     let mut is_source_known = payload.is_some();
     for (source, target) in REPOSITORIES {
-        let Some(repository) = repository_in(source) else { continue };
-        if Some(repository) != repository_in(target) {
+        // For a push, the Jenkins GitLab plugin sets the source and leaves the target empty.
+        let Some((from, to)) = variable(source).zip(variable(target)) else { continue };
+        if !is_same_repository(&from, &to) {
             return fork(source);
         }
         is_source_known = true;
     }
     let name = PULL_REQUEST_FLAGS.into_iter().find(flag)?;
-    (!is_source_known && trust.is_none()).then(|| {
+    // Gerrit sets the number of a change also for the build that follows its merge.
+    let is_merged = variable("GERRIT_EVENT_TYPE").is_some_and(|it| it == "change-merged");
+    (!is_source_known && !is_merged && trust.is_none()).then(|| {
         format!(
             "{name} shows a pull request, but not its source repository; if it is not from a \
              fork, pass `--trust own`"
@@ -75,8 +80,14 @@ pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
     })
 }
 
-/// The repository that a variable names, in the same form for its SSH and HTTPS URLs.
-fn repository_in(name: &str) -> Option<String> {
-    let value = variable(name)?.to_ascii_lowercase();
-    Some(name_of(&value).unwrap_or(value))
+/// Compares two IDs, `OWNER/NAME` pairs or URLs.
+fn is_same_repository(one: &str, other: &str) -> bool {
+    // GitLab nests groups, so `eve/team/app` can be a fork of `team/app`. Only `OWNER/NAME` can be
+    // compared between different forms, because a server's SSH and HTTPS paths may differ.
+    let are_web_urls = [one, other].iter().all(|it| it.starts_with("http") && it.contains("://"));
+    let [one, other] = [one, other].map(|it| match are_web_urls {
+        true => url_of(it).trim_end_matches('/').trim_end_matches(".git").to_owned(),
+        false => name_of(it).unwrap_or_else(|| it.to_owned()),
+    });
+    one.eq_ignore_ascii_case(&other)
 }
