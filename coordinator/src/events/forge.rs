@@ -119,11 +119,27 @@ impl Api {
         ask(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await
     }
 
+    /// The committer date of a commit in Unix milliseconds. `None` if the forge has no such commit,
+    /// as for a tag that points to a tree.
+    pub(super) async fn committed_ms(
+        &self,
+        found: &Found,
+        commit: &str,
+    ) -> Result<Option<u64>, ForgeError> {
+        let (query, date) = match self.forge {
+            Forge::GitHub => ("", "/committer/date"),
+            Forge::Forgejo | Forge::Gitea => ("?stat=false&files=false", "/commit/committer/date"),
+        };
+        let path = format!("repos/{}/git/commits/{commit}{query}", found.name);
+        match ask::<Value>(self.call(Method::GET, &path)?).await {
+            Ok(shown) => Ok(shown.pointer(date).and_then(super::payload::time_ms)),
+            Err(error) if matches!(error.status(), Some(404 | 422)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The newest releases, including drafts.
     pub(super) async fn releases(&self, found: &Found) -> Result<Vec<Value>, ForgeError> {
-        if found.shown["has_releases"] == false {
-            return Ok(Vec::new());
-        }
         let path =
             format!("repos/{}/releases?per_page={RELEASES_MAX}&limit={RELEASES_MAX}", found.name);
         Ok(ask::<Option<_>>(self.call(Method::GET, &path)?).await?.unwrap_or_default())

@@ -3,7 +3,7 @@
 //!
 //! | | |
 //! | --- | --- |
-//! | what comes in | `hook`, `poll` with `releases`, `clock`, `person`; `payload` reads what forges say |
+//! | what comes in | `hook`, `poll` with `releases` and `tags`, `clock`, `person`; `payload` reads what forges say |
 //! | from an event to its runs | `import`, then `start` |
 //! | what goes out | `tell` to forges, `notify` with `template` to webhooks |
 //! | who does these when | `keeper` |
@@ -22,6 +22,7 @@ mod person;
 mod poll;
 mod releases;
 mod start;
+mod tags;
 mod tell;
 mod template;
 

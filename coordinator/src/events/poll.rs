@@ -14,6 +14,7 @@ use steading_model::limits::HEADS_PER_PROPOSAL_MAX;
 
 use super::forge::Found;
 use super::payload::{News, Of, QUEUED, head_of, is_commit, is_ref, new_event, text, time_ms};
+use super::tags::{is_tag, take_old_tags};
 use super::{Events, Link};
 
 /// How long a poll waits for a webhook that may be in flight, because a webhook has more details.
@@ -113,6 +114,7 @@ impl Events {
             }
             None => (),
         }
+        silent.extend(take_old_tags(link, &found, &mut news).await?);
         self.note(name, &silent).await?;
         if !is_known {
             let repository = name.to_owned();
@@ -121,7 +123,7 @@ impl Events {
         }
         // The event queue is bounded, so the default branch goes first and tags go last. If the
         // queue is full, the poll fails and its retry finds the remaining heads.
-        news.sort_by_key(|it| (it.head != found.default_ref, it.head.starts_with("refs/tags/")));
+        news.sort_by_key(|it| (it.head != found.default_ref, is_tag(it)));
         for moved in news {
             self.tell_of(link, &found, &moved, pulls.get(&moved.head)).await?;
         }

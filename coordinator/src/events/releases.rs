@@ -35,6 +35,11 @@ impl Events {
             return self.note(&link.name, unused.as_slice()).await;
         }
         let found = self.find(link, FOUND_FOR).await?;
+        // Gitea hides the releases while that feature is off. If the farm began with an empty list,
+        // all releases would look new once the feature is on again.
+        if found.shown["has_releases"] == false {
+            return Ok(());
+        }
         let mut releases = link.api.releases(&found).await?;
         releases.retain(|it| it["draft"] == false);
         let since_s = match known.parse() {

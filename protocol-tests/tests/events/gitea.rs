@@ -329,6 +329,53 @@ fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
     assert_eq!(site.events().iter().filter(|it| it["kind"] == "release").count(), 3);
 }
 
+#[test]
+fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
+    let Some((site, gitea)) = start() else { return };
+    let ask = |method, path: &str, body| {
+        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
+    };
+    let ci = workflow("{release: {types: [published]}}", ":");
+    put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/ci.yml", &ci));
+    ask(Method::POST, "/releases", json!({"tag_name": "old"}));
+    ask(Method::PATCH, "", json!({"has_releases": false}));
+    // Release times have a resolution of one second.
+    let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let began = second();
+    site.until("the next second", || second() > began);
+    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+    // These pushes show that a whole poll has ended since the farm read the trigger.
+    for file in ["a", "b", "c"] {
+        site.event_of(&put(&gitea, &gitea.token, "boss", "main", (file, "")), "done");
+    }
+
+    ask(Method::PATCH, "", json!({"has_releases": true}));
+    ask(Method::POST, "/releases", json!({"tag_name": "new"}));
+    site.event(|it| it["kind"] == "release" && it["ref"] == "refs/tags/new");
+    assert_eq!(site.events().iter().filter(|it| it["kind"] == "release").count(), 1);
+}
+
+#[test]
+fn a_poll_runs_gitea_tags_on_many_recent_commits() {
+    let Some((mut site, gitea)) = start() else { return };
+    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    put(&gitea, &gitea.token, "boss", "main", ("first", ""));
+    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+    // One poll must find all tags.
+    site.farm.kill_9(0);
+    let tags = ["v1", "v2", "v3", "v4"];
+    for tag in tags {
+        put(&gitea, &gitea.token, "boss", "main", (tag, ""));
+        let body = json!({"tag_name": tag, "target": "main"});
+        gitea.ask_as(&gitea.token, Method::POST, "repos/boss/web/tags", Some(body)).unwrap();
+    }
+    site.farm.start_coordinator(0);
+    for tag in tags {
+        site.event(|it| it["ref"] == format!("refs/tags/{tag}"));
+    }
+}
+
 fn start() -> Option<(Site, Gitea)> {
     let (program, site) = tool("STEADING_GITEA", "gitea").map(|it| (it, Site::start(1)))?;
     let gitea = Gitea::start(&program, site.farm.farm().dir());

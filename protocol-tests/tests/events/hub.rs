@@ -123,6 +123,15 @@ impl Hub {
         })
     }
 
+    /// Tags a new commit that has the files of `main` and was made this many days ago.
+    pub(super) fn tag_commit_of_age(&self, tag: &str, days: u64) {
+        let seconds = UNIX_EPOCH.elapsed().unwrap().as_secs() - days * 86_400;
+        let mut command = self.command();
+        command.env("GIT_COMMITTER_DATE", format!("{seconds} +0000"));
+        let out = command.args(["commit-tree", "-m", tag, "main^{tree}"]).output().unwrap();
+        self.git(&["tag", tag, String::from_utf8(out.stdout).unwrap().trim()]);
+    }
+
     /// With its hook; answers the commit.
     pub(super) fn push(&self, branch: &str, message: &str, files: &[(&str, &str)]) -> String {
         let payload = self.commit(branch, message, files);
@@ -212,6 +221,9 @@ impl Hub {
                 json!(Vec::from_iter(Some(&state.hook).filter(|it| it.is_object() && is_first)))
             }
             ("GET", ["pulls"]) => json!(if is_first { &state.pulls[..] } else { &[] }),
+            ("GET", ["git", "commits", sha]) => {
+                json!({"committer": {"date": self.git(&["show", "--no-patch", "--format=%cI", sha])}})
+            }
             ("GET", ["releases"]) => {
                 state.release_requests += 1;
                 json!(state.releases)

@@ -107,3 +107,27 @@ fn every_tag_that_one_poll_finds_starts_a_run() {
             == 4
     });
 }
+
+#[test]
+fn pushing_the_tags_of_past_versions_starts_no_runs() {
+    let site = Site::start(1);
+    let ci = workflow("{push: {tags: ['v*']}}", ":");
+    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
+    let tags = || {
+        let refs = site.events().into_iter().map(|it| it["ref"].as_str().unwrap().to_owned());
+        Vec::from_iter(refs.filter(|it| it.starts_with("refs/tags/")))
+    };
+    // No poll can list the refs until all tags exist.
+    hub.state.lock().git_says = Some(502);
+    for (tag, days) in [("v1", 300), ("v2", 30), ("v3", 2), ("v4", 0)] {
+        hub.tag_commit_of_age(tag, days);
+    }
+    hub.state.lock().git_says = None;
+    site.event(|it| it["ref"] == "refs/tags/v4");
+    assert_eq!(tags(), ["refs/tags/v4"]);
+
+    // A single tag starts its workflows however old its commit is.
+    hub.tag_commit_of_age("v5", 30);
+    site.event(|it| it["ref"] == "refs/tags/v5");
+    assert_eq!(tags(), ["refs/tags/v5", "refs/tags/v4"]);
+}
