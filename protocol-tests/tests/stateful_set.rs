@@ -207,6 +207,9 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.wait_until_whole();
     let _agent = set.agent("agent");
     set.stead(&["cluster", "resume"]);
+    // The old farm may have run the step that has the secret, so the new farm asks first.
+    wait_for_state(&mut set, &run, "cancelled");
+    set.stead(&["retry", &run]);
     wait_for_success(&mut set, &run);
     set.wait("a backup of the new farm", |set| status(set).contains("; last backup"));
     assert!(checked().is_some(), "those of the old one stay");
@@ -245,10 +248,14 @@ fn submit(set: &StatefulSet, script: &str) -> String {
 }
 
 fn wait_for_success(set: &mut StatefulSet, run: &str) {
-    set.wait(&format!("{run} to succeed"), |set| {
+    wait_for_state(set, run, "success");
+}
+
+fn wait_for_state(set: &mut StatefulSet, run: &str, state: &str) {
+    set.wait(&format!("{run} to end with {state}"), |set| {
         let runs = String::from_utf8(set.exec(&["runs", "--json"]).stdout).expect("text");
         let mut runs = runs.lines().filter_map(|line| serde_json::from_str(line).ok());
-        runs.any(|one: serde_json::Value| one["run"] == run && one["state"] == "success")
+        runs.any(|one: serde_json::Value| one["run"] == run && one["state"] == state)
     });
 }
 

@@ -115,9 +115,9 @@ impl Agents for Coordinator {
 
     async fn begin_side_effects(
         &self,
-        _: tonic::Request<v1::BeginSideEffectsRequest>,
-    ) -> Result<tonic::Response<v1::BeginSideEffectsResponse>, tonic::Status> {
-        Err(tonic::Status::unimplemented("no offer of this coordinator asks for it"))
+        _: Request<v1::BeginSideEffectsRequest>,
+    ) -> Reply<v1::BeginSideEffectsResponse> {
+        Err(Status::unimplemented("no offer of this coordinator asks for it"))
     }
 
     async fn release_lease(
