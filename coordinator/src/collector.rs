@@ -11,11 +11,11 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use steading_cas::{Amount, Front, Origin, Purpose, Root, Tally};
 use steading_core::{LEVEL_FOURTH, State};
-use steading_model::{Digest, DigestFunction, RunId, Space};
+use steading_model::{Digest, DigestFunction, RunId, Space, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::forget_request::Entries;
 use steading_proto::v1::survey_request::Purpose as Wanted;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use tonic::{Request, Response, Status};
 
 use crate::answer::Answer;
@@ -47,6 +47,10 @@ pub(crate) struct Collector {
     pub(crate) results_kept: Duration,
     /// Held during a pass that marks.
     pub(crate) busy: Arc<Mutex<()>>,
+    /// Held exclusively while the blobs of a deleted run are erased. A job's completion holds it
+    /// shared, from the check that the job's logs exist until the state refers to them. The value is
+    /// the time at which the last erasure ended.
+    pub(crate) erasing: Arc<RwLock<Timestamp>>,
     /// In which term the last pass that was to delete failed, and why.
     pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
 }
@@ -211,6 +215,13 @@ impl Collector {
 
     fn term(&self) -> u64 {
         self.replica.standing().borrow().term
+    }
+
+    /// Checks that this farm knows every root of the blobs that it stores.
+    pub(crate) async fn check_may_erase(&self) -> Result<(), Status> {
+        let Some(origin) = self.documents.front().origin() else { return Ok(()) };
+        self.check_ready()?;
+        self.check_alone(origin).await
     }
 
     /// No faults: both pass, and `stead status` tells of them anyway.

@@ -7,7 +7,10 @@
 //!   gone from the state, none of them can be served.
 //! - The leader first stores a manifest of the run's output, then proposes the deletion, and then
 //!   purges the stores. The purge needs only the manifest, so repeating a failed request completes it.
-//! - A blob that a retained run, release or cache still refers to stays.
+//! - A blob that a retained run, a release or an entry of `actions/cache` refers to stays. All blobs
+//!   stay while another farm uses the object store, because that farm's roots are unknown.
+//! - A job may finish with an identical log during the purge. The job is either recorded before the
+//!   purge erases anything, or its agent is asked to upload the log again.
 //! - Every coordinator removes its own copies when it learns of the deletion, and again after a
 //!   restart. A coordinator that was offline therefore catches up.
 
@@ -19,7 +22,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use steading_cas::{Front, Root};
 use steading_core::{Deletion, LEVEL_FOURTEENTH, Proposal, Run, State};
-use steading_model::{Digest, DigestFunction, Right, RunId};
+use steading_model::{Digest, DigestFunction, Right, RunId, Space, Timestamp};
 use steading_pipeline::job::JobResult;
 use tonic::Status;
 
@@ -30,7 +33,7 @@ use crate::collector::Collector;
 use crate::intake::documents::unless_gone;
 use crate::logs::Logs;
 use crate::run_objects::{self, LOGS, lineage, of_run};
-use crate::{access, kept_logs};
+use crate::{access, kept_logs, needed};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
@@ -165,7 +168,7 @@ impl Deleter {
 
     /// Removes what the manifest lists from the object store and from this coordinator.
     async fn purge(&self, run: RunId, deletion: &Deletion) -> Result<(), Status> {
-        let Collector { replica, documents, objects, busy, .. } = &self.collector;
+        let Collector { replica, documents, objects, busy, erasing, .. } = &self.collector;
         let front = documents.front().of(deletion.space());
         let manifest = Manifest::read(&front, deletion.manifest).await?;
         for (scope, action) in &manifest.actions {
@@ -174,11 +177,38 @@ impl Deleter {
         }
         self.remove_log_files(run).await?;
         run_objects::remove(objects, replica.cluster_id(), run).await?;
+        self.collector.check_may_erase().await.map_err(|status| {
+            let why = status.message();
+            let message = format!(
+                "`{run}` is no longer listed, but its logs stay in the object store until you \
+                 resolve this problem and delete the run again: {why}"
+            );
+            Status::new(status.code(), message)
+        })?;
         // A concurrent garbage collection could copy a blob into a new pack.
         let _no_collection = busy.lock().await;
-        let mut roots = Box::pin(self.collector.roots(Some(deletion.space()))).await?;
-        let roots = roots.remove(&deletion.space()).unwrap_or_default();
-        Ok(Box::pin(front.erase(manifest.blobs(), roots)).await?)
+        let (space, version) = (deletion.space(), replica.view().version());
+        let mut roots = Box::pin(self.collector.roots(Some(space))).await?;
+        let roots = roots.remove(&space).unwrap_or_default();
+        let unreached = Box::pin(front.unreached(manifest.blobs(), roots)).await?;
+        // Reading all roots is slow, so jobs wait only while the newest roots are read.
+        let mut erased_at = erasing.write().await;
+        let roots = self.roots_since(space, version).await?;
+        let erased = Box::pin(front.erase(unreached, roots)).await;
+        *erased_at = Timestamp::from_ms(steading_base::now_ms());
+        Ok(erased?)
+    }
+
+    /// The roots of the space's runs that changed after this version of the state.
+    async fn roots_since(&self, space: Space, version: u64) -> Result<Vec<Root>, Status> {
+        let state = self.collector.replica.view_after_barrier().await?;
+        let documents = self.collector.documents.of(space);
+        let read = move || {
+            let changed = |run: &&Run| run.version > version && run.definition.space() == space;
+            let runs = state.runs_newest_first().filter(changed);
+            runs.map(|run| needed::by_run(&documents, &state, run)).collect::<Result<Vec<_>, _>>()
+        };
+        Ok(blocking(read).await??.concat())
     }
 
     async fn remove_copies_of(&self, run: RunId, deletion: &Deletion) -> Result<(), Status> {

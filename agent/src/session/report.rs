@@ -81,13 +81,14 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
 /// Reports the end, over and over until it is accepted or refused. Where the lease is
 /// refused first, the coordinator shall still hear that there was a result.
 pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEnd, logs: &JobLogs) {
-    let given_up = async {
-        held.signals.cancel.cancelled().await;
-        tokio::time::sleep(Duration::from_millis(CANCELLED_MS_MAX)).await;
-    };
-    let work = async {
+    let end = &end;
+    let store_and_report = |can_upload_again: bool| async move {
+        let given_up = async {
+            held.signals.cancel.cancelled().await;
+            tokio::time::sleep(Duration::from_millis(CANCELLED_MS_MAX)).await;
+        };
         let stored = tokio::select! {
-            stored = store_result(blobs, end.result, logs) => stored,
+            stored = store_result(blobs, end.result.clone(), logs) => stored,
             () = given_up => {
                 tracing::warn!(
                     job = held.lease.job_id,
@@ -117,13 +118,21 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
             steps_cached: end.counts.cached,
             steps_skipped: end.counts.skipped,
             cacheable_executed: end.counts.cacheable_executed,
-            message: end.message,
+            message: end.message.clone(),
+            can_upload_again,
         };
         agent
             .agents
             .call(&request, async |mut client, request| client.complete_attempt(request).await)
             .await
             .map(Some)
+    };
+    let work = async {
+        match store_and_report(true).await {
+            // Deleting another run removed an identical log after this agent had uploaded it.
+            Err(status) if status.code() == Code::DataLoss => store_and_report(false).await,
+            reported => reported,
+        }
     };
     let out_of_time = async {
         held.left().await;

@@ -13,10 +13,11 @@ use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, shortened};
 use steading_model::{
     AgentId, Conclusion, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation,
-    Provisioning, Resources, RunId, Space, StepCounts,
+    Provisioning, Resources, RunId, Space, StepCounts, Timestamp,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
+use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
@@ -61,6 +62,8 @@ pub(crate) struct AgentsService {
     pub(crate) insights: Insights,
     pub(crate) caches: Caches,
     pub(crate) shares: Arc<Shares>,
+    /// See [`crate::collector::Collector::erasing`].
+    pub(crate) erasing: Arc<RwLock<Timestamp>>,
     /// Owns the tasks behind streams.
     pub(crate) tasks: TaskTracker,
     /// Ends the streams.
@@ -124,8 +127,13 @@ impl Agents for AgentsService {
         let lease = convert::lease(request.lease)?;
         caller.held(&self.replica.view(), lease)?;
         tracing::Span::current().record("work", tracing::field::display(lease.work));
+        let can_upload_again = request.can_upload_again;
         let outcome = outcome(request)?;
-        let covered = self.durable_logs(&caller, lease, &outcome).await?;
+        let erased_at = self.erasing.read().await;
+        let started = self.replica.view().leased_job(lease).map(|job| job.started);
+        let overlaps_erasure = started.is_some_and(|started| started <= *erased_at);
+        let require_logs = can_upload_again && overlaps_erasure;
+        let covered = self.durable_logs(&caller, lease, &outcome, require_logs).await?;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         self.sessions.losses.note(&self.replica.view(), lease, outcome.class);
         if let Some(job) = self.replica.view().leased_job(lease) {
@@ -349,13 +357,16 @@ impl AgentsService {
         )))
     }
 
-    /// The result must be here before it is named in the log, and what it names of the
-    /// logs need not be kept twice.
+    /// Makes the result and its logs durable, and returns the length of each stored log stream.
+    /// The live copies of those streams are no longer needed.
+    ///
+    /// With `require_logs`, every log is looked up in the store again, and a missing log is an error.
     async fn durable_logs(
         &self,
         caller: &auth::Caller,
         lease: Lease,
         outcome: &Outcome,
+        require_logs: bool,
     ) -> Result<BTreeMap<u32, u64>, Status> {
         let Some(digest) = outcome.result else {
             return Ok(BTreeMap::new());
@@ -379,15 +390,23 @@ impl AgentsService {
                 result => result?,
             };
             let mut named: Vec<Digest> = result.logs.values().copied().collect();
+            if require_logs {
+                documents.front().doubt_presence(&named);
+            }
             named.push(digest);
             let nowhere = documents.front().publish_blocking(DigestFunction::Blake3, &named)?;
             if nowhere.contains(&digest) {
                 return Err(DocumentError::Missing { what: "job result", digest });
             }
             let stored = result.logs.iter().filter(|(_, blob)| !nowhere.contains(blob));
-            Ok::<_, DocumentError>(stored.map(|(stream, blob)| (*stream, blob.size)).collect())
+            let stored = stored.map(|(stream, blob)| (*stream, blob.size));
+            Ok::<_, DocumentError>((BTreeMap::from_iter(stored), !nowhere.is_empty()))
         });
-        Ok(covered.await??)
+        let (covered, lacks_log) = covered.await??;
+        if lacks_log && require_logs {
+            return Err(Status::data_loss("a log of the job is no longer stored; upload it again"));
+        }
+        Ok(covered)
     }
 
     async fn finish_logs(&self, lease: Lease, covered: BTreeMap<u32, u64>) -> Result<(), Status> {

@@ -162,6 +162,7 @@ pub(super) fn open(
         objects: pins.objects(),
         results_kept: Duration::from_millis(config.results_kept_ms),
         busy: Arc::default(),
+        erasing: Arc::default(),
         failed: Arc::default(),
     };
     let costs = CostsService::new(config, replica.clone());

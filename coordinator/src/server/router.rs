@@ -150,6 +150,7 @@ impl Coordinator {
             insights: parts.insights.clone(),
             caches: parts.caches.clone(),
             shares: Arc::clone(&parts.shares),
+            erasing: Arc::clone(&parts.collector.erasing),
             tasks: self.streams.clone(),
             stop: stop.clone(),
         };

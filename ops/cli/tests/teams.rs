@@ -411,6 +411,40 @@ fn deleted_run_leaves_its_output_in_no_store_of_the_farm() {
     assert!(!submit().out.contains("1 cached"));
 }
 
+const PRINTS: &str = "on: push\njobs: {a: {runs-on: self-hosted, steps: [{run: echo same}]}}";
+
+#[test]
+fn deleting_a_run_keeps_the_identical_log_of_a_job_that_finishes_meanwhile() {
+    let farm = Teams::start(&[]);
+    let _agent = farm.agent("plain", &[]);
+    farm.commit("web", PRINTS);
+    farm.admin("submit web/ci.yml --wait").ended(0);
+    // Only some of the deletions fall between the next job's upload and its report.
+    for run in 1..=30 {
+        farm.admin("submit web/ci.yml").ended(0);
+        farm.admin(&format!("delete run-{run} --yes")).ended(0);
+        farm.admin(&format!("watch run-{}", run + 1)).ended(0);
+        farm.admin("cache verify").ended(0);
+    }
+}
+
+#[test]
+fn deleting_a_run_in_a_restore_drill_leaves_the_logs_of_the_real_farm() {
+    let mut farm = Teams::start(&[]);
+    let _agent = farm.agent("plain", &[]);
+    farm.commit("web", PRINTS);
+    farm.admin("submit web/ci.yml --wait").ended(0);
+    farm.admin("backup b").ended(0);
+    farm.run("restore b --data-dir drill --object-store blobs").ended(0);
+    let (_, drill) = farm.0.listen("drill", &[]);
+    let in_drill = |line: &str| farm.run(&format!("{line} --coordinator {drill}"));
+
+    in_drill("delete run-1 --yes").ended(3).said("no longer listed").said("paused");
+    in_drill("cluster resume --keep-old-farm").ended(0);
+    in_drill("delete run-1 --yes").ended(3).said("shared with farm");
+    farm.admin("cache verify").ended(0);
+}
+
 #[test]
 fn agent_without_root_serves_one_project_and_takes_no_imports() {
     let farm = Teams::start(&[]);

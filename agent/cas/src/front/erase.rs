@@ -25,9 +25,27 @@ impl Front {
     /// [`OriginError`]. Some of the blobs may be gone, and the call can be repeated.
     pub async fn erase(
         &self,
-        mut digests: HashSet<Digest>,
+        digests: HashSet<Digest>,
         roots: impl IntoIterator<Item = Root>,
     ) -> Result<(), OriginError> {
+        let digests = self.unreached(digests, roots).await?;
+        if let Some(origin) = self.origin() {
+            Box::pin(origin.erase(FUNCTION, &digests)).await?;
+        }
+        self.erase_local(digests).await;
+        Ok(())
+    }
+
+    /// The blobs of `digests` that none of `roots` reaches.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError`].
+    pub async fn unreached(
+        &self,
+        mut digests: HashSet<Digest>,
+        roots: impl IntoIterator<Item = Root>,
+    ) -> Result<HashSet<Digest>, OriginError> {
         let mut seen = HashSet::new();
         for root in roots {
             let (Root::Blob(digest) | Root::Tree(digest)) = root;
@@ -47,11 +65,7 @@ impl Front {
             unread.extend(below.into_iter().filter(|it| seen.insert(*it)));
         }
         digests.retain(|it| it.size > 0);
-        if let Some(origin) = self.origin() {
-            Box::pin(origin.erase(FUNCTION, &digests)).await?;
-        }
-        self.erase_local(digests).await;
-        Ok(())
+        Ok(digests)
     }
 
     /// Removes these blobs from the local store only. With an object store, a blob that is still
@@ -62,6 +76,14 @@ impl Front {
         }
         let store = self.store.clone();
         off_thread(move || digests.iter().for_each(|it| store.erase(FUNCTION, it))).await;
+    }
+
+    /// Makes the next lookup of these blobs ask the object store. An upload that overlaps an
+    /// erasure can record a blob as present after it is gone.
+    pub fn doubt_presence(&self, digests: &[Digest]) {
+        if let Some(origin) = self.origin() {
+            origin.note_erased(FUNCTION, &digests.iter().copied().collect());
+        }
     }
 
     /// Removes the result of an action, if there is one.
