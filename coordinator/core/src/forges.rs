@@ -84,6 +84,9 @@ impl Move {
     /// The head that holds the time from which polls look for a repository's releases.
     pub const RELEASES_SINCE: &str = "releases";
 
+    /// The head that exists from a restore until the end of the repository's next poll.
+    pub const RESTORED: &str = "restored";
+
     pub fn new(head: &str, before: &str, after: &str) -> Self {
         let [head, before, after] = [head, before, after].map(str::to_owned);
         Self { head, before, after, base: String::new() }

@@ -327,7 +327,8 @@ fn plan(
     if made.lacks_matrix && !is_skipped && spec.forge == Forge::Gitea.as_str() {
         let why = "the job uses the `matrix` context, but Gitea sent no matrix values. Gitea \
              ignores a matrix that is computed with an expression such as `fromJSON`: list the \
-             values in the workflow, or connect the repository with `stead project add`";
+             values in the workflow, or connect the repository with `stead project add`. If the job \
+             has no matrix, remove its references to `matrix`";
         return Err(Unfit(why.to_owned()).into());
     }
     let stored = documents.put_many([&sealed[..], &parsed.submission.to_bytes()])?;

@@ -100,6 +100,18 @@ impl Events {
         if !is_known {
             silent.append(&mut news);
         }
+        if let Some(cleared) = moved(Move::RESTORED, "") {
+            // The old farm may already have published the tags that the backup lacks.
+            for tag in news.extract_if(.., |it| is_tag(it)) {
+                tracing::warn!(
+                    repository = name,
+                    tag.head,
+                    "ignoring a tag from before the restore"
+                );
+                silent.push(tag);
+            }
+            silent.push(cleared);
+        }
         if seen.is_none() && has_other_default(&state, link, &found) {
             self.read_default_branch(link, &found, (Cause::Poll, String::new())).await?;
         }

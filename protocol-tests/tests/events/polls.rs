@@ -131,3 +131,29 @@ fn pushing_the_tags_of_past_versions_starts_no_runs() {
     site.event(|it| it["ref"] == "refs/tags/v5");
     assert_eq!(tags(), ["refs/tags/v5", "refs/tags/v4"]);
 }
+
+#[test]
+fn a_restored_farm_does_not_run_the_tags_that_its_backup_lacks() {
+    let mut site = Site::start(1);
+    let ci = workflow("{push: {tags: ['v*']}}", ":");
+    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
+    site.say("backup old --include-keys");
+    site.farm.terminate(0);
+    hub.tag_commit_of_age("v1", 0);
+    hub.git(&["branch", "topic", "main"]);
+
+    site.farm.wipe(0);
+    let (dir, store) = (site.farm.folder(0), site.farm.origin.clone());
+    let (dir, store) = (dir.to_str().unwrap(), store.to_str().unwrap());
+    let restore = ["restore", "old", "--keys", "old.keys", "--data-dir", dir];
+    let restored = site.farm.farm().stead(&[&restore[..], &["--object-store", store]].concat());
+    assert!(restored.status.success(), "{restored:?}");
+    site.farm.start_coordinator(0);
+    site.farm.log_in();
+    site.say("cluster resume --keep-old-farm");
+
+    site.event(|it| it["ref"] == "refs/heads/topic");
+    hub.tag_commit_of_age("v2", 0);
+    site.event(|it| it["ref"] == "refs/tags/v2");
+    assert!(site.events().iter().all(|it| it["ref"] != "refs/tags/v1"));
+}

@@ -16,7 +16,7 @@ use steading_model::{Conclusion, Principal, ProjectId, Right, RunId};
 
 use crate::effect::{Effect, Rejection};
 use crate::forges::{
-    About, Cause, CheckKey, Event, EventEnd, EventKey, Move, NewEvent, Progress, Workflow,
+    About, Cause, CheckKey, Event, EventEnd, EventKey, Head, Move, NewEvent, Progress, Workflow,
 };
 use crate::level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
 use crate::limits::{at_most, one_more};
@@ -283,11 +283,14 @@ impl State {
     }
 
     /// Stops the open events after a restore from a backup, because their runs may already have
-    /// deployed. For the same reason, polls then ignore the releases from before the restore.
+    /// deployed. For the same reason, polls then ignore the releases and tags from before the
+    /// restore.
     pub(crate) fn doubt_events(&mut self, turn: &Turn) {
         if self.is_at(LEVEL_FOURTEENTH) {
             for name in Vec::from_iter(self.repositories().map(|it| it.0.to_owned())) {
-                self.heads.set(&(name, Move::RELEASES_SINCE.to_owned()), None);
+                self.heads.set(&(name.clone(), Move::RELEASES_SINCE.to_owned()), None);
+                let head = Head { commit: Move::RESTORED.to_owned(), base: String::new() };
+                self.heads.put(&(name, Move::RESTORED.to_owned()), head);
             }
         }
         let may_run = |it: &Event| it.progress != Progress::Asks && !it.definition.kind.is_empty();

@@ -83,14 +83,14 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     let unless = "unless only these stories have changed, or how an effect is printed";
     let before = [
         "050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486",
-        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3", "10ef16a3",
+        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3",
     ];
-    assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
+    assert_eq!(answers[..13], before, "a released level behaves differently; {unless}");
     assert_eq!(chains[12], "e1bf423e", "the rows of release 0.2.0 (level 13) changed; {unless}");
     assert_eq!(
-        (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (14, "3cdd5efc"),
-        "rows are others: that takes a new level; {unless}"
+        (FEATURE_LEVEL, &*answers[answers.len() - 1], &*chains[chains.len() - 1]),
+        (14, "c769bd99", "3cdd5efc"),
+        "update these hashes only if this level is not released yet"
     );
 }
 
