@@ -431,13 +431,27 @@ impl<const N: usize> Decode for [u8; N] {
 
 /// Encodes a struct as a record: the named fields in this order, behind their
 /// length. New fields go to the end and need a [`Decode::missing`] value.
+///
+/// Fields that were added after release 0.2.0 follow a semicolon. Trailing fields of this kind are
+/// omitted while they hold their [`Decode::missing`] value, so a row that does not use a new feature
+/// keeps its bytes and its hash.
 #[macro_export]
 macro_rules! __steading_record {
-    ($name:ident { $($field:ident),* $(,)? }) => {
+    ($name:ident { $($field:ident),* $(,)? $(; $($added:ident),+ $(,)?)? }) => {
         impl $crate::codec::Encode for $name {
             fn encode(&self, out: &mut Vec<u8>) {
                 $crate::codec::encode_record(out, |_body| {
                     $($crate::codec::Encode::encode(&self.$field, _body);)*
+                    $(
+                        let mut end = _body.len();
+                        $(
+                            $crate::codec::Encode::encode(&self.$added, _body);
+                            if $crate::codec::Decode::missing().as_ref() != Some(&self.$added) {
+                                end = _body.len();
+                            }
+                        )+
+                        _body.truncate(end);
+                    )?
                 });
             }
         }
@@ -447,7 +461,10 @@ macro_rules! __steading_record {
                 reader: &mut $crate::codec::Reader<'_>,
             ) -> Result<Self, $crate::codec::DecodeError> {
                 let mut _body = $crate::codec::decode_record(reader)?;
-                Ok(Self { $($field: $crate::codec::decode_field(&mut _body)?,)* })
+                Ok(Self {
+                    $($field: $crate::codec::decode_field(&mut _body)?,)*
+                    $($($added: $crate::codec::decode_field(&mut _body)?,)+)?
+                })
             }
         }
     };
