@@ -88,7 +88,8 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             }
             let bridges = bridge::if_any(&reach.coordinators).await?;
             // A warning does not change the exit code, so it does not alert a monitor.
-            let warnings = Vec::from_iter(crate::projects::wildcard_warning(reach).await);
+            let mut warnings = Vec::from_iter(crate::projects::wildcard_warning(reach).await);
+            warnings.extend(crate::projects::sharing_warning(reach).await);
             Ok((group, agents, pools, stuck, bridges, others, warnings))
         })
         .await?;

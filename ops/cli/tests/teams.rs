@@ -375,6 +375,10 @@ fn trusted_run_does_not_reuse_what_a_branch_cached() {
         said.out.contains("1 cached")
     };
     assert_eq!(["topic", "topic", "main", "other"].map(is_hit), [false, true, false, true]);
+
+    assert_eq!(farm.admin("status --json").json()["warnings"], serde_json::json!([]));
+    farm.admin("project set default --own-results shared").ended(0);
+    farm.admin("status").said("warning: trusted runs reuse step results").said("`default`");
 }
 
 #[test]

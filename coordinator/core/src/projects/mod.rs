@@ -62,12 +62,14 @@ impl State {
         self.add_initial_grant(turn);
     }
 
-    /// Moves every project to `--own-results apart`, the default from level 14 on.
+    /// Moves the projects that nobody has configured to `--own-results apart`, the default from
+    /// level 14 on.
     ///
-    /// Rows of earlier levels do not record whether `shared` was chosen or merely the default. The
-    /// safe reading costs only cache hits.
+    /// A row does not record whether `shared` was chosen, so a configured project keeps that setting.
+    /// `stead status` lists such projects.
     pub(crate) fn stop_sharing_results(&mut self) {
-        for project in Vec::from_iter(self.projects().filter(|it| !it.own_apart).cloned()) {
+        let untouched = self.projects().filter(|it| !it.own_apart && !it.configured);
+        for project in Vec::from_iter(untouched.cloned()) {
             self.set_project(&project.name.clone(), Some(Project { own_apart: true, ..project }));
         }
     }

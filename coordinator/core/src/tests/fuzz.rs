@@ -89,7 +89,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     assert_eq!(chains[12], "e1bf423e", "the rows of release 0.2.0 (level 13) changed; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*answers[answers.len() - 1], &*chains[chains.len() - 1]),
-        (14, "c769bd99", "3cdd5efc"),
+        (14, "c769bd99", "86d330c4"),
         "update these hashes only if this level is not released yet"
     );
 }

@@ -47,16 +47,23 @@ fn only_a_new_farm_limits_the_initial_grant_to_the_default_project() {
 }
 
 #[test]
-fn upgrade_stops_regular_runs_from_writing_the_trusted_cache() {
+fn upgrade_stops_sharing_results_unless_somebody_may_have_chosen_it() {
     let shares = |stage: &Stage| {
-        let run = stage.state.runs_newest_first().next().unwrap();
-        stage.state.shares_hermetic(&run.definition)
+        let runs = stage.state.runs_newest_first();
+        Vec::from_iter(runs.map(|run| stage.state.shares_hermetic(&run.definition)))
     };
     let mut stage = Stage::at_level(0);
-    stage.tell("0s level 13 \n 0s project p \n 0s secret p token \n 0s admit R1 a trust=own");
-    assert!(shares(&stage));
+    stage.tell(
+        "0s level 13
+         0s project configured
+         0s set configured slots=1
+         0s project untouched
+         0s admit R1 a trust=own project=configured
+         0s admit R2 a trust=own project=untouched",
+    );
+    assert_eq!(shares(&stage), [true, true]);
     stage.tell("1s level 14");
-    assert!(!shares(&stage));
+    assert_eq!(shares(&stage), [false, true]);
 }
 
 #[test]

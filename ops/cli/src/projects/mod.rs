@@ -143,6 +143,19 @@ async fn projects(
     farm.ask("list projects", request, ProjectsClient::list_projects).await
 }
 
+/// A warning for `stead status` if branch runs write to the trusted cache of some project.
+pub(crate) async fn sharing_warning(farm: &Reach) -> Option<String> {
+    let projects = all(farm).await.ok()?;
+    let sharing = projects.iter().filter(|it| !it.own_apart);
+    let names = Vec::from_iter(sharing.map(|it| format!("`{}`", clean(&it.name)))).join(", ");
+    (!names.is_empty()).then(|| {
+        format!(
+            "trusted runs reuse step results from branch runs in these projects: {names}; unless \
+             that is intended, run `stead project set NAME --own-results apart`"
+        )
+    })
+}
+
 async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
     let Settings { slots, queued, requests, kept, .. } = settings;
     // An empty word empties the list.
