@@ -53,7 +53,7 @@ pub(crate) struct Deleter {
     pub(crate) logs: Arc<Logs>,
 }
 
-/// What a run left in the stores. Digests have the form `HASH/SIZE`.
+/// The data that a run left in the stores. Digests have the form `HASH/SIZE`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Manifest {
     /// Job results, logs, test reports, and the logs of cached steps.

@@ -35,7 +35,7 @@ use super::{Done, With};
 use crate::workspace::{TOKEN_FILES, leaves_workspace};
 use inputs::{Checkout, Submodules, config, leaves};
 
-/// What [`run`] wrote from the run's source, for [`run_programs`].
+/// The state of the checkout that [`run`] passes to [`run_programs`].
 struct Written {
     /// The source has less history than the checkout requests.
     lacks_history: bool,

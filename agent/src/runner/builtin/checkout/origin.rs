@@ -39,7 +39,7 @@ const FETCH: [&str; 7] = [
 const BRING: &str = "to include the history in the run's source, set the checkout inputs in the \
     workflow file itself and start the run from a clone that has that history";
 
-/// What a checkout may lack of the remote's history.
+/// The part of the remote's history that a checkout may lack.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Missing {
     /// Only branches, because the remote has no tags. A shallow fetch fails if it matches no ref.
