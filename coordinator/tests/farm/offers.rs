@@ -140,6 +140,9 @@ fn bring_back(origin: &Path) {
 fn at(dir: &Path, origin: &Path) -> Config {
     let mut config = config(dir);
     config.object_store = Some(ObjectStore { directory: Some(origin.into()), ..<_>::default() });
+    // Backups go elsewhere, because a write in progress would re-create the moved directory.
+    let directory = origin.parent().map(Into::into);
+    config.backup_store = Some(ObjectStore { directory, ..<_>::default() });
     config
 }
 

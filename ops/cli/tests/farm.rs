@@ -131,9 +131,12 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
     said.ended(3).said("another agent is using this data directory");
 }
 
+/// Backups go elsewhere, because a write in progress would re-create the moved directory.
+const MOVABLE_STORE: [&str; 4] = ["--object-store", "store", "--backup-store", "."];
+
 #[test]
 fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
-    let store = ["--object-store", "store"];
+    let store = MOVABLE_STORE;
     let (mut farm, place) = (Farm::with(&store), Place::empty());
     place.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'true']}}");
     let at = ["--coordinator", &farm.endpoint.clone()];
@@ -175,7 +178,7 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
 
 #[test]
 fn what_is_in_a_store_that_is_away_is_not_called_lost() {
-    let store = ["--object-store", "store"];
+    let store = MOVABLE_STORE;
     let (mut farm, place) = (Farm::with(&store), Place::empty());
     let step = "echo said | tee $GITHUB_STEP_SUMMARY";
     place.write(

@@ -37,6 +37,8 @@ fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folde
     let place = Place::empty();
     let at = format!("unix:{}/s", place.path().display());
     let words = ["coordinator", "--data-dir", "data", "--object-store", "store", "--listen", &at];
+    // Backups go elsewhere, because a write in progress would re-create the moved directory.
+    let words = [&words[..], &["--backup-store", "."]].concat();
     let mut coordinator = Served::start(&place, &words);
     coordinator.is_ready(true, "ok");
     fs::rename(place.path().join("store"), place.path().join("away")).unwrap();
