@@ -222,8 +222,9 @@ pub(crate) fn request(id: &str, body: Digest) -> Request {
     Request { project: project(), principal: principal(), id: request_id(id), body }
 }
 
+/// The only project that a new farm opens to every client.
 pub(crate) fn project() -> ProjectName {
-    "p".parse().expect("a letter is a name")
+    steading_core::PROJECT_DEFAULT.parse().expect("the default project has a valid name")
 }
 
 fn principal() -> Principal {

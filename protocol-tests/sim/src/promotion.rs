@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_core::{
-    ANY, Effect, NewDeploy, NewRun, Policy, Project, Promotion, Proposal, Rejection, RequestStage,
-    Rights, Source, State, Tenancy, Word,
+    ANY, Effect, NewDeploy, NewRun, PROJECT_DEFAULT, Policy, Project, Promotion, Proposal,
+    Rejection, RequestStage, Rights, Source, State, Tenancy, Word,
 };
 use steading_model::{Digest, Principal, Right, Trust};
 
@@ -127,14 +127,15 @@ fn lacking(state: &State) -> Vec<Proposal> {
         names.filter(|name| state.persons().all(|it| it.0 != *name)).map(|it| person(it, false)),
     );
     all.extend(
-        (!state.rights("u", "p").is_some_and(|it| it.vouch)).then(|| grant("u", Some(Right::Run))),
+        (!state.rights("u", PROJECT_DEFAULT).is_some_and(|it| it.vouch))
+            .then(|| grant("u", Some(Right::Run))),
     );
-    let is_open = all.is_empty() && state.rights("nobody", "p").is_some();
+    let is_open = all.is_empty() && state.rights("nobody", PROJECT_DEFAULT).is_some();
     all.extend(is_open.then(|| grant(ANY, None)));
     all.extend(
         APPROVERS
             .iter()
-            .filter(|it| state.rights(it, "p").is_none())
+            .filter(|it| state.rights(it, PROJECT_DEFAULT).is_none())
             .map(|it| grant(it, Some(Right::Read))),
     );
     let (project, name, by) = (project.key(), PLACE.into(), Principal::farm());

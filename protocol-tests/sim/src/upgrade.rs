@@ -7,7 +7,8 @@
 //! with one.
 
 use steading_core::{
-    Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, Proposal, State, Tenancy, ValueKind,
+    Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,
+    ValueKind,
 };
 use steading_model::{FOREIGN_PREFIX, Trust};
 
@@ -114,7 +115,7 @@ pub(crate) fn check(
         ensure(may || !has_secrets, || format!("{id} is handed a secret of the project"))?;
     }
     let level = state.feature_level();
-    ensure(level < LEVEL_THIRD || state.rights("u", "p").is_some(), || {
+    ensure(level < LEVEL_THIRD || state.rights("u", PROJECT_DEFAULT).is_some(), || {
         "a right was lost".to_owned()
     })
 }
