@@ -118,11 +118,13 @@ fn a_farm_waits_for_a_forge_that_is_away_and_not_for_one_that_lacks_the_commit()
     let steps = format!("- run: \"echo '{DEEP}' >action.yml\"\n- uses: ./\n{COUNT}");
     place.write("ci.yml", pipeline(&steps));
     let origin = format!("file://{}/acme/web", forge.path().display());
-    git(&place, &["clone", "-q", "--bare", ".", &origin["file://".len()..]]);
+    let bare = &origin["file://".len()..];
+    git(&place, &["clone", "-q", "--bare", ".", bare]);
     git(&place, &["remote", "add", "origin", &origin]);
     let submit = ["submit", "ci.yml", "--wait", "--coordinator", &farm.endpoint];
     place.run(&submit).ended(0).said("commits=4 tags=[v1.0]");
-    git(&place, &["push", "-q", &origin, "HEAD:refs/heads/fix/a"]);
+    // A push to the remote's URL would add a tracking branch with Git 2.56, but not with 2.39.
+    git(&place, &["push", "-q", bare, "HEAD:refs/heads/fix/a"]);
     place.run(&[&submit[..], &["--ref", "refs/heads/fix"]].concat()).ended(0).said("commits=4");
     commit(&place, "not pushed");
     place.run(&submit).ended(0).said("commits=1 tags=[]").said("has less history");
