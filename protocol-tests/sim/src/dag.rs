@@ -222,7 +222,8 @@ pub(crate) fn request(id: &str, body: Digest) -> Request {
     Request { project: project(), principal: principal(), id: request_id(id), body }
 }
 
-/// The only project that a new farm opens to every client.
+/// The project of all simulated runs. The simulated client has no grant of its own, and a new farm
+/// lets such a client submit runs only to the project `default`.
 pub(crate) fn project() -> ProjectName {
     steading_core::PROJECT_DEFAULT.parse().expect("the default project has a valid name")
 }
