@@ -10,8 +10,11 @@
 //! - A job sees unpushed commits as if they had been pushed: `origin/BRANCH` is at the run's commit.
 //!   A fetch would move that ref back, and a step that compares branches would then find no changes.
 //!   No refspec prevents this, so a `reference-transaction` hook restores the ref.
+//! - `git pull --rebase` discards every commit that the reflog of `origin/BRANCH` shows as pushed,
+//!   and without a reflog it uses the ref's current commit. The checkout therefore gets a reflog that
+//!   lists only commits that really are pushed, and the hook keeps the run's commit out of that reflog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::files::quoted;
@@ -37,6 +40,8 @@ pub(super) struct Local {
     pub(super) is_dirty: bool,
     /// No branch of the remote contains the run's commit.
     pub(super) is_unpushed: bool,
+    /// The pushed commits that are parents of unpushed commits.
+    pub(super) bases: BTreeSet<String>,
     pub(super) filtered: Filtered,
     /// The remote's branches with their commits, as the clone last fetched them.
     pub(super) tracked: BTreeMap<String, String>,
@@ -74,6 +79,9 @@ impl Local {
             Filtered::Large => "lfs\n",
             Filtered::Otherwise => "filtered\n",
         };
+        for base in &local.bases {
+            let _ = writeln!(text, "base {base}");
+        }
         for (branch, commit) in &local.tracked {
             let _ = writeln!(text, "{commit} {branch}");
         }
@@ -88,9 +96,11 @@ impl Local {
                 "unpushed" => local.is_unpushed = true,
                 "lfs" => local.filtered = Filtered::Large,
                 "filtered" => local.filtered = Filtered::Otherwise,
-                _ => local.tracked.extend(
-                    line.split_once(' ').map(|(commit, name)| (name.to_owned(), commit.to_owned())),
-                ),
+                _ => match line.split_once(' ') {
+                    Some(("base", commit)) => drop(local.bases.insert(commit.to_owned())),
+                    Some((commit, name)) => drop(local.tracked.insert(name.into(), commit.into())),
+                    None => (),
+                },
             }
         }
         Some(local)
@@ -116,6 +126,14 @@ impl Local {
             let value = quoted(&format!("refs/remotes/origin/{branch} {commit} {pushed}"));
             format!("{PIN_SECTION}\n\tunpushed = {value}\n")
         })
+    }
+
+    /// The reflog for `origin/BRANCH`, with one entry for each of [`Local::bases`].
+    pub(super) fn reflog(&self) -> String {
+        self.bases
+            .iter()
+            .map(|base| format!("{base} {base} Steading <> 1 +0000\tpushed\n"))
+            .collect()
     }
 }
 

@@ -202,8 +202,15 @@ pub fn lay_out(
     let branch = refs.branch.unwrap_or(head.pulled);
     let push_refusal = local.as_ref().and_then(|local| local.push_refusal(head.lfs));
     settings.extend(push_refusal.map(PushRefusal::settings));
-    if let Some(pin) = local.as_ref().and_then(|local| local.pin(branch, head.commit)) {
+    if let Some(local) = &local
+        && let Some(pin) = local.pin(branch, head.commit)
+    {
         settings += &pin;
+        let tracking = format!("refs/remotes/origin/{branch}");
+        if let Some((directory, name)) = tracking.rsplit_once('/').filter(|_| is_ref(&tracking)) {
+            let directory = make(&format!(".git/logs/{directory}"))?;
+            put(&directory, name, local.reflog().as_bytes(), owner).map_err(failed("write"))?;
+        }
         let (hooks, hook) = (make(".git/hooks")?, PIN_HOOK.as_bytes());
         put_with_mode(&hooks, "reference-transaction", hook, 0o755, owner)
             .map_err(failed("write"))?;

@@ -114,6 +114,26 @@ fn a_step_that_fetches_branches_to_compare_them_sees_unpushed_commits() {
 }
 
 #[test]
+fn a_pull_with_rebase_keeps_unpushed_commits() {
+    let clone = Cloned::new();
+    clone.commit("b", "mine");
+    let check = |before: &str, files: &str| {
+        let steps = format!(
+            "- uses: actions/checkout@v6
+             - run: {before} git -c user.name=a -c user.email=a@b pull --rebase
+             - run: echo has $(git ls-files b d)."
+        );
+        clone.place.write("ci.yml", pipeline(&steps));
+        clone.run().ended(0).said(&format!("| has {files}."));
+    };
+    check("", "b");
+    check("git fetch &&", "b");
+    clone.push_from_elsewhere("d", "theirs");
+    check("", "b d");
+    check("git fetch &&", "b d");
+}
+
+#[test]
 fn a_fetch_shows_newer_commits_to_a_run_that_is_behind_origin() {
     let clone = Cloned::new();
     clone.push_from_elsewhere("d", "theirs");
