@@ -123,9 +123,8 @@ fn a_farm_waits_for_a_forge_that_is_away_and_not_for_one_that_lacks_the_commit()
     git(&place, &["remote", "add", "origin", &origin]);
     let submit = ["submit", "ci.yml", "--wait", "--coordinator", &farm.endpoint];
     place.run(&submit).ended(0).said("commits=4 tags=[v1.0]");
-    // Push by path, so that the clone gets no remote-tracking branch. Git 2.56 creates such a branch
-    // for a push to `origin`'s URL. The checkout would then include the last pushed commit too, and
-    // the commit count below would depend on the version of Git.
+    // The `commits=1` assertion below needs a clone with no remote-tracking branches. Git 2.56
+    // creates one when a push names the URL of `origin`, so push to the directory's path instead.
     git(&place, &["push", "-q", bare, "HEAD:refs/heads/fix/a"]);
     place.run(&[&submit[..], &["--ref", "refs/heads/fix"]].concat()).ended(0).said("commits=4");
     commit(&place, "not pushed");

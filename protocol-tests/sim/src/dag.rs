@@ -222,8 +222,8 @@ pub(crate) fn request(id: &str, body: Digest) -> Request {
     Request { project: project(), principal: principal(), id: request_id(id), body }
 }
 
-/// The project of all simulated runs. The simulated client has no grant of its own, and a new farm
-/// lets such a client submit runs only to the project `default`.
+/// Returns the project that the simulator submits its runs to. It must be `default`, because a new
+/// farm rejects runs for any other project until an admin grants access to that project.
 pub(crate) fn project() -> ProjectName {
     steading_core::PROJECT_DEFAULT.parse().expect("the default project has a valid name")
 }

@@ -185,7 +185,7 @@ impl Taking<'_> {
         let is_unpushed = !unpushed.is_empty();
         let commits = BTreeSet::from_iter(unpushed.iter().filter_map(|it| it.split(' ').next()));
         let parents = unpushed.iter().flat_map(|line| line.split(' ').skip(1));
-        let bases = parents.filter(|it| !commits.contains(it)).map(str::to_owned).collect();
+        let fork_points = parents.filter(|it| !commits.contains(it)).map(str::to_owned).collect();
         if unpushed.len() > UNPUSHED_MAX {
             unpushed.clear();
         }
@@ -234,7 +234,7 @@ impl Taking<'_> {
         }
         folder.insert(INDEX, file(self.store, &index)?)?;
         let is_dirty = self.state.dirty || self.state.head.as_deref() != Some(self.commit);
-        let local = Local { is_dirty, is_unpushed, bases, filtered, tracked };
+        let local = Local { is_dirty, is_unpushed, fork_points, filtered, tracked };
         let local = (!self.wanted.is_from_forge).then_some(local);
         folder.insert(FACTS, file(self.store, Local::encode(local.as_ref()).as_bytes())?)?;
         Ok(tree::save(self.store, &folder)?.root)

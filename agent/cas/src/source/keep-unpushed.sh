@@ -10,7 +10,8 @@ while read -r _ new name; do
   base=$(git merge-base "$commit" "$new" 2>/dev/null)
   if [ "$new" = "$pushed" ] || [ "${base:-$commit}" != "$commit" ]; then
     git update-ref "$ref" "$commit" </dev/null
-    # With this commit in the reflog, `git pull --rebase` would treat it as pushed and drop it.
+    # Delete the reflog entry that update-ref just added. If it stayed, `git pull --rebase` would
+    # assume that a force push had removed the unpushed commits, and would drop them.
     git reflog delete "$ref@{0}" </dev/null
   fi
 done

@@ -10,9 +10,12 @@
 //! - A job sees unpushed commits as if they had been pushed: `origin/BRANCH` is at the run's commit.
 //!   A fetch would move that ref back, and a step that compares branches would then find no changes.
 //!   No refspec prevents this, so a `reference-transaction` hook restores the ref.
-//! - `git pull --rebase` discards every commit that the reflog of `origin/BRANCH` shows as pushed,
-//!   and without a reflog it uses the ref's current commit. The checkout therefore gets a reflog that
-//!   lists only commits that really are pushed, and the hook keeps the run's commit out of that reflog.
+//! - `git pull --rebase` must keep the unpushed commits. Git looks up the earlier positions of
+//!   `origin/BRANCH` in that ref's reflog. If a commit was once on `origin/BRANCH` and is missing
+//!   from the remote, Git assumes that a force push removed it, and drops it from the rebase. Our
+//!   unpushed commits would look exactly like that. We therefore write the reflog ourselves and
+//!   leave them out of it. The reflog cannot be empty, because Git then uses the ref's current
+//!   position. See "Discussion on fork-point mode" in `git help merge-base`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -40,8 +43,9 @@ pub(super) struct Local {
     pub(super) is_dirty: bool,
     /// No branch of the remote contains the run's commit.
     pub(super) is_unpushed: bool,
-    /// The pushed commits that are parents of unpushed commits.
-    pub(super) bases: BTreeSet<String>,
+    /// The commits on the remote that the user's unpushed work is built on. There is usually one,
+    /// but there can be more if the unpushed work includes a merge.
+    pub(super) fork_points: BTreeSet<String>,
     pub(super) filtered: Filtered,
     /// The remote's branches with their commits, as the clone last fetched them.
     pub(super) tracked: BTreeMap<String, String>,
@@ -79,8 +83,8 @@ impl Local {
             Filtered::Large => "lfs\n",
             Filtered::Otherwise => "filtered\n",
         };
-        for base in &local.bases {
-            let _ = writeln!(text, "base {base}");
+        for commit in &local.fork_points {
+            let _ = writeln!(text, "base {commit}");
         }
         for (branch, commit) in &local.tracked {
             let _ = writeln!(text, "{commit} {branch}");
@@ -97,7 +101,7 @@ impl Local {
                 "lfs" => local.filtered = Filtered::Large,
                 "filtered" => local.filtered = Filtered::Otherwise,
                 _ => match line.split_once(' ') {
-                    Some(("base", commit)) => drop(local.bases.insert(commit.to_owned())),
+                    Some(("base", commit)) => drop(local.fork_points.insert(commit.to_owned())),
                     Some((commit, name)) => drop(local.tracked.insert(name.into(), commit.into())),
                     None => (),
                 },
@@ -128,11 +132,12 @@ impl Local {
         })
     }
 
-    /// The reflog for `origin/BRANCH`, with one entry for each of [`Local::bases`].
+    /// Returns the contents of the reflog file for `origin/BRANCH`. It tells `git pull --rebase`
+    /// where the unpushed commits begin, so that the rebase keeps them.
     pub(super) fn reflog(&self) -> String {
-        self.bases
+        self.fork_points
             .iter()
-            .map(|base| format!("{base} {base} Steading <> 1 +0000\tpushed\n"))
+            .map(|commit| format!("{commit} {commit} Steading <> 1 +0000\tpushed\n"))
             .collect()
     }
 }
