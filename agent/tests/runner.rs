@@ -11,6 +11,7 @@ use steading_agent::runner::{Before, CacheHost, Host, JobEnd, Signals, run};
 use steading_agent::sandbox::{Support, support};
 use steading_agent::supervisor::{Supervisor, boottime_ms};
 use steading_agent::{ActionSettings, Agents, Cluster, JobContainers, Library, Results, Workspace};
+use steading_capabilities::skip;
 use steading_cas::client::Actions;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
@@ -314,9 +315,7 @@ async fn a_hit_and_an_execution_cannot_be_told_apart() {
     let dir = tempfile::tempdir().unwrap();
     let program = [env!("CARGO_BIN_EXE_steading-agent").to_owned()];
     if let Support::Missing(why) = support(&program, dir.path()) {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "namespaces"), "no namespaces: {why}");
-        println!("skipped: {why}");
+        skip("namespaces", why);
         return;
     }
     let mut seen = Vec::new();

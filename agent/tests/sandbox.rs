@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use steading_agent::sandbox::{
     Bind, HOME, OUTER_ID, SUB_COMMAND, Spec, Support, WORKSPACE, support,
 };
+use steading_capabilities::skip;
 
 #[test]
 fn the_command_is_runner_and_nobody_else() {
@@ -185,9 +186,7 @@ impl Sandbox {
     fn new() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         if let Support::Missing(why) = support(&program(), dir.path()) {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|name| name == "namespaces"), "no namespaces: {why}");
-            println!("skipped: {why}");
+            skip("namespaces", why);
             return None;
         }
         for name in ["root", "workspace", "home", "tmp"] {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use steading_agent::limits::{Confinement, Groups, Share};
 use steading_agent::process::{Command, Exit, Leftovers, OutputSink, Stream, SupervisorError};
 use steading_agent::supervisor::{Supervisor, boottime_ms};
+use steading_capabilities::skip;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -361,9 +362,7 @@ async fn what_cannot_be_started_for_want_of_processes_is_told() {
     let groups = match Groups::take(&program) {
         Ok(groups) => groups,
         Err(why) => {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|name| name == "cgroup"), "cgroup is required: {why}");
-            return println!("skipped: {why}");
+            return skip("cgroup", why);
         }
     };
     let group = groups.slot(0);
@@ -391,9 +390,7 @@ fn open_folder() -> tempfile::TempDir {
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "root"), "root is required");
-        println!("skipped: only root can start processes of other users");
+        skip("root", "only root can start processes of other users");
     }
     root
 }

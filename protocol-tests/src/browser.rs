@@ -18,7 +18,9 @@ use seccompiler::{
 };
 use serde_json::{Value, json};
 
-use crate::farm::{holds_in_time, skipped};
+use steading_capabilities::skip;
+
+use crate::farm::holds_in_time;
 
 /// How long it may take for an answer, and how many wait to be read.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
@@ -43,7 +45,7 @@ impl Browser {
     pub fn start() -> Option<Self> {
         let program = std::env::var("STEADING_CHROMIUM").unwrap_or_else(|_| "chromium".to_owned());
         if !Command::new(&program).arg("--version").output().is_ok_and(|out| out.status.success()) {
-            skipped("chromium", "there is no chromium");
+            skip("chromium", "there is no chromium");
             return None;
         }
         let profile = tempfile::tempdir().expect("a folder");

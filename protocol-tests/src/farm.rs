@@ -287,14 +287,6 @@ impl Drop for Process {
     }
 }
 
-/// Says that something was not tested for want of `what`, a word of `STEADING_REQUIRE`, and
-/// fails where that says that this machine has it.
-pub fn skipped(what: &str, why: &str) {
-    let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|name| name == what), "{what} is required: {why}");
-    println!("skipped: {why}");
-}
-
 /// Prints a time, and holds it to its budget where `STEADING_BUDGETS` is set. That is for a story that runs
 /// alone: beside others the time is theirs.
 pub fn within_budget(what: &str, ms: u64, budget_ms: u64) {

@@ -16,13 +16,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::farm::skipped;
+use steading_capabilities::skip;
 
 /// The router's address, as every place sees it.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 254);
-
-/// What this is called in `STEADING_REQUIRE`.
-const REQUIRED_AS: &str = "netns";
 
 /// A router, and the places around it.
 #[derive(Debug)]
@@ -51,7 +48,7 @@ impl Network {
         match tried {
             Ok(network) => Some(network),
             Err(why) => {
-                skipped(REQUIRED_AS, &why);
+                skip("netns", why);
                 None
             }
         }

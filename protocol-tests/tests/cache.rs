@@ -1,6 +1,8 @@
 //! Stories of cached steps through the whole program: what hits, what executes,
 //! and that nobody can tell a hit from an execution.
 
+use steading_capabilities::skip;
+
 use crate::STEAD;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -157,7 +159,7 @@ impl Place {
     fn new() -> Option<Self> {
         let compiler = Command::new("cc").arg("--version").stdout(Stdio::null()).status();
         if !compiler.is_ok_and(|status| status.success()) {
-            println!("skipped: there is no C compiler `cc`");
+            skip("cc", "there is no C compiler `cc`");
             return None;
         }
         let dir = tempfile::tempdir().expect("make a folder");

@@ -3,7 +3,8 @@
 use crate::STEAD;
 use serde_json::Value;
 use steading_agent::limits::Groups;
-use steading_protocol_tests::farm::{Farm, Process, skipped};
+use steading_capabilities::skip;
+use steading_protocol_tests::farm::{Farm, Process};
 
 /// Processes of one job.
 const PROCESSES: &str = "64";
@@ -53,10 +54,9 @@ jobs:
 
 #[test]
 fn a_job_that_eats_all_its_memory_is_told_so() {
-    // The code under test decides, so what it must be able to do is said from outside: `.ci/run`
-    // looks for control groups by other means, and names them in STEADING_REQUIRE.
+    // CI requires this capability, so a bug in `Groups::take` cannot turn the test into a skip.
     if let Err(why) = Groups::take(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
-        return skipped("cgroup", &why);
+        return skip("cgroup", why);
     }
     let farm = Farm::new(STEAD);
     let _coordinator = farm.coordinator();
@@ -78,7 +78,7 @@ fn a_job_that_eats_all_its_memory_is_told_so() {
 #[test]
 fn a_job_that_starts_processes_without_end_harms_nobody_else() {
     if !nix::unistd::geteuid().is_root() {
-        return skipped("root", "only root can bound a job's processes and no others");
+        return skip("root", "only root can bound a job's processes and no others");
     }
     let farm = Farm::new(STEAD);
     let _coordinator = farm.coordinator();

@@ -3,8 +3,9 @@
 use crate::STEAD;
 use std::process::Command;
 
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Farm, skipped, wait_for};
+use steading_protocol_tests::farm::{Farm, wait_for};
 
 const PIPELINE: &str = r#"on: push
 jobs:
@@ -21,7 +22,7 @@ jobs:
 #[test]
 fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     if !Command::new("node").arg("--version").output().is_ok_and(|said| said.status.success()) {
-        return skipped("node", "no node");
+        return skip("node", "no node");
     }
     let farm = Farm::new(STEAD);
     let repository = farm.dir().join("forge/me/act");

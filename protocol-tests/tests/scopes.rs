@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use serde_json::Value;
+use steading_capabilities::skip;
 use steading_cas::hash::digest_of;
 use steading_model::DigestFunction;
-use steading_protocol_tests::farm::{Farm, Process, skipped};
+use steading_protocol_tests::farm::{Farm, Process};
 
 use crate::STEAD;
 
@@ -35,7 +36,7 @@ fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_q
     if as_main(&["--trust", "foreign"]) == 0
         && team.stead(&["logs", "1"]).contains("cannot isolate steps")
     {
-        return skipped("namespaces", "steps are not isolated here, and no result is kept");
+        return skip("namespaces", "steps are not isolated here, and no result is kept");
     }
     assert_eq!(as_main(&["--trust", "foreign"]), 2, "a fork finds its own");
     assert_eq!(team.submit(&["--ref", "feature"]), 0, "a branch finds nothing of it");

@@ -6,7 +6,8 @@ use std::path::Path;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use steading_agent::limits::Groups;
-use steading_protocol_tests::farm::{Farm, Process, process_state, skipped, wait_for};
+use steading_capabilities::skip;
+use steading_protocol_tests::farm::{Farm, Process, process_state, wait_for};
 
 #[test]
 fn jobs_do_not_notice_what_umask_their_agent_was_started_with() {
@@ -43,7 +44,7 @@ jobs:
 #[test]
 fn a_new_start_ends_what_hid_from_the_one_that_was_killed() {
     if !nix::unistd::geteuid().is_root() {
-        return skipped("root", "jobs have no users of their own, by which they are found");
+        return skip("root", "jobs have no users of their own, by which they are found");
     }
     const PIPELINE: &str = "on: push
 jobs:
@@ -81,12 +82,12 @@ jobs:
   first: {runs-on: [self-hosted, first], steps: [{run: 'true'}]}
 ";
     if let Err(why) = Groups::take(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
-        return skipped("cgroup", &why);
+        return skip("cgroup", why);
     }
     let contained =
         std::process::Command::new("unshare").args(["--pid", "--fork", "true"]).status();
     if !contained.is_ok_and(|status| status.success()) {
-        return skipped("namespaces", "processes cannot have numbers of their own");
+        return skip("namespaces", "processes cannot have numbers of their own");
     }
     let farm = Farm::new(STEAD);
     let _coordinator = farm.coordinator();

@@ -8,8 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Process, skipped, wait_for, wait_for_lines};
+use steading_protocol_tests::farm::{Process, wait_for, wait_for_lines};
 use steading_protocol_tests::metadata::Metadata;
 
 /// Jobs that the spot agent runs, and as many that it holds besides.
@@ -204,7 +205,7 @@ fn print_lost_work(summary: &str) {
     let program = [STEAD.to_owned()];
     if !steading_agent::sandbox::support(&program, scratch.path()).is_enforced() {
         // What is made without a sandbox stays where it was made.
-        return skipped("namespaces", "whether completed steps were lost, without a sandbox");
+        return skip("namespaces", "whether completed steps were lost, without a sandbox");
     }
     assert_eq!(cacheable["hit"], JOBS, "the last attempt executed what an earlier one had");
     assert_eq!(cacheable["executed"], 0);

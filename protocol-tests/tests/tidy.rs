@@ -8,6 +8,7 @@ use std::process::Command;
 /// Who may import whom among our own crates.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("steading-base", &[]),
+    ("steading-capabilities", &[]),
     ("steading-model", &[]),
     ("steading-core", &["steading-model"]),
     ("steading-pipeline", &["steading-model"]),
@@ -180,6 +181,8 @@ fn packages() -> BTreeMap<String, Package> {
                 .as_array()
                 .expect("a list")
                 .iter()
+                // The tests of any crate may ask for capabilities.
+                .filter(|it| it["kind"] != "dev" || it["name"] != "steading-capabilities")
                 .map(|dependency| strings(&dependency["name"]))
                 .filter(|name| *name != strings(&package["name"]))
                 .collect();

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::{AGENTS, COORDINATORS, Cluster};
-use steading_protocol_tests::farm::{Farm, skipped, wait_for};
+use steading_protocol_tests::farm::{Farm, wait_for};
 use steading_protocol_tests::jobs::{Load, LongJobs, running_jobs, short_project};
 use steading_protocol_tests::small_disk::{self, SmallDisk, mount_small};
 
@@ -246,7 +247,7 @@ fn a_farm_on_full_disks_takes_nothing_and_finishes_what_it_has() {
 #[test]
 fn status_tells_of_an_agents_full_disk_for_as_long_as_it_is_full_though_no_job_comes() {
     if let Err(why) = small_disk::own_mounts() {
-        return skipped("root", &why);
+        return skip("root", why);
     }
     let farm = Cluster::without_agents(STEAD, 1);
     let folder = farm.farm().dir().join("a");
@@ -271,7 +272,7 @@ fn begin() -> (Cluster, LongJobs, Load) {
 /// The same, each coordinator on a small disk; none where there cannot be any.
 fn begin_on_small_disks() -> Option<(Cluster, Vec<SmallDisk>, LongJobs, Load)> {
     if let Err(why) = small_disk::own_mounts() {
-        skipped("root", &why);
+        skip("root", why);
         return None;
     }
     let mut farm = Cluster::in_folders(STEAD, COORDINATORS, |dir| mount_small(dir, DISK_BYTES));

@@ -313,6 +313,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt as _, symlink};
+    use steading_capabilities::skip;
 
     use nix::unistd::{Uid, setfsuid};
 
@@ -421,7 +422,7 @@ mod tests {
         fs::write(&path, "").unwrap();
         let change = |flag| std::process::Command::new("chattr").arg(flag).arg(&path).status();
         if !change("+i").is_ok_and(|status| status.success()) {
-            println!("skipped: no file can be made immutable here");
+            skip("file-flags", "cannot make a file immutable");
             return;
         }
         let removed = remove_tree(&dir.path().join("tree"));

@@ -110,6 +110,7 @@ fn unescape(text: &[u8]) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use steading_capabilities::skip;
 
     use nix::sched::{CloneFlags, unshare};
 
@@ -119,9 +120,7 @@ mod tests {
     #[test]
     fn what_is_mounted_in_a_removed_folder_keeps_its_files() {
         if !nix::unistd::geteuid().is_root() {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|name| name == "root"), "root is required");
-            println!("skipped: only root can mount");
+            skip("root", "only root can mount");
             return;
         }
         let dir = tempfile::tempdir().unwrap();

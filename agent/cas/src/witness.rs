@@ -93,6 +93,7 @@ fn mark_of(mount: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
+    use steading_capabilities::skip;
 
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use nix::sched::{CloneFlags, unshare};
@@ -103,7 +104,7 @@ mod tests {
     fn an_overlay_is_believed_while_it_is_mounted_and_by_what_is_below_it() {
         let dir = tempfile::tempdir().unwrap();
         if change_mark(File::open(dir.path()).unwrap()) != Some(0) {
-            println!("skipped: temporary files are on no file system that dates them itself");
+            skip("change-times", "the file system has no reliable change times");
             return;
         }
         let root = dir.path().to_owned();
@@ -146,7 +147,7 @@ mod tests {
                 }
                 assert_eq!(marks[2..], [None, None]);
             }
-            Err(error) => println!("skipped: this user cannot mount an overlay: {error}"),
+            Err(error) => skip("root", format!("cannot mount an overlay: {error}")),
         }
     }
 }

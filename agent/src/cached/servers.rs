@@ -105,6 +105,7 @@ pub(super) fn working_in(supervisor: Option<u32>, dir: &Path) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use std::process::Command;
+    use steading_capabilities::skip;
 
     use super::*;
 
@@ -114,7 +115,7 @@ mod tests {
             LocalAddr => qq(127.0.0.1:$port)) and print(qq($port\n)) and close(STDOUT) and sleep 1000 }";
         let mut server = Command::new("perl");
         server.args(["-MIO::Socket::INET", "-e", serve]).stdout(std::process::Stdio::piped());
-        let Ok(mut server) = server.spawn() else { return println!("skipped: no perl") };
+        let Ok(mut server) = server.spawn() else { return skip("perl", "Perl is not installed") };
         let mut port = String::new();
         let mut said = server.stdout.take().unwrap();
         std::io::Read::read_to_string(&mut said, &mut port).unwrap();

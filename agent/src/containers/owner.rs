@@ -105,6 +105,7 @@ fn give_below(folder: &Path, owner: (u32, u32)) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use nix::unistd::geteuid;
+    use steading_capabilities::skip;
 
     use super::*;
 
@@ -136,7 +137,7 @@ mod tests {
     #[test]
     fn what_is_below_a_folder_gets_its_owner() {
         if !geteuid().is_root() {
-            return println!("skipped: only root gives files away");
+            return skip("root", "only root can change the owner of a file");
         }
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("made")).unwrap();

@@ -47,6 +47,7 @@ fn stamp(about: &Metadata) -> Stamp {
 mod tests {
     use std::fs::{self, Permissions};
     use std::os::unix::fs::PermissionsExt as _;
+    use steading_capabilities::skip;
 
     use super::super::{Left, Workspace};
     use super::*;
@@ -56,7 +57,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let above = Dir::open(dir.path()).unwrap();
         if change_mark(&above).is_none() {
-            return println!("skipped: the times of this file system tell nothing");
+            return skip("change-times", "the file system has no reliable change times");
         }
         let changes: [fn(&Path); 4] = [
             |it| fs::write(it.join("left"), "").unwrap(),

@@ -2,6 +2,8 @@
 
 use std::fs::File;
 
+use steading_capabilities::skip;
+
 use super::*;
 
 #[test]
@@ -143,7 +145,7 @@ fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
     workspace.clear().unwrap();
     assert_eq!(fs::read_to_string(own).unwrap(), "a person's");
     if let Err(error) = noted {
-        return println!("skipped: this file system takes no attributes: {error}");
+        return skip("xattr", format!("the file system has no extended attributes: {error}"));
     }
     for folder in folders {
         assert!(
@@ -158,7 +160,7 @@ fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
     let job = Workspace::create(dir.path().join("0"), None).unwrap();
     let event = job.put_shared(EVENT_FILE, b"{}", false).unwrap();
     if let Err(error) = chown(&event, Some(geteuid().as_raw() + 1), None) {
-        return println!("skipped: files cannot be given away: {error}");
+        return skip("root", format!("cannot change the owner of a file: {error}"));
     }
     job.clear().unwrap();
     job.put_shared(EVENT_FILE, b"{}", false).unwrap();
@@ -179,7 +181,7 @@ fn check_locked(name: &str) {
         rustix::fs::ioctl_setflags(&folder, had | flags)
     };
     if let Err(error) = lock(rustix::fs::IFlags::APPEND) {
-        return println!("skipped: no folder can be locked here: {error}");
+        return skip("file-flags", format!("cannot make a directory append-only: {error}"));
     }
     let cleared = job.clear();
     lock(rustix::fs::IFlags::empty()).unwrap();

@@ -14,6 +14,7 @@ use steading_agent::process::{OutputSink, Stream};
 use steading_agent::runner::Secrets;
 use steading_agent::supervisor::Supervisor;
 use steading_agent::{Agents, Cluster};
+use steading_capabilities::skip;
 use steading_cas::client::Actions;
 use steading_cas::name::os;
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
@@ -119,9 +120,7 @@ impl Farm {
         if let steading_agent::sandbox::Support::Missing(why) =
             steading_agent::sandbox::support(&program, dir.path())
         {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|name| name == "namespaces"), "no namespaces: {why}");
-            println!("skipped: {why}");
+            skip("namespaces", why);
             return None;
         }
         let options = StoreOptions { bytes_max: 1 << 30, durable: false };
@@ -360,13 +359,13 @@ pub(crate) fn open(dir: &Path) {
 pub(crate) fn open_place() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if ["/tmp", "/var/tmp"].iter().any(|it| dir.path().starts_with(it)) {
-        println!("skipped: jobs do not see `{}`", dir.path().display());
+        skip("open-checkout", format!("jobs cannot see `{}`", dir.path().display()));
         return None;
     }
     open(dir.path());
     let is_closed = |above: &Path| fs::metadata(above).unwrap().permissions().mode() & 1 == 0;
     if let Some(closed) = dir.path().ancestors().find(|above| is_closed(above)) {
-        println!("skipped: other users do not get into `{}`", closed.display());
+        skip("open-checkout", format!("other users cannot enter `{}`", closed.display()));
         return None;
     }
     Some(dir)

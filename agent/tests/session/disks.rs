@@ -1,5 +1,7 @@
 //! What an agent does about the disk that it keeps everything on.
 
+use steading_capabilities::skip;
+
 use super::places::is_root;
 use super::*;
 
@@ -142,9 +144,7 @@ async fn on_a_small_disk(taken: usize) -> Option<(Farm, Unmount)> {
     let mount = ["-t", "tmpfs", "-o", SIZE, "none"];
     let mounted = std::process::Command::new("mount").args(mount).arg(&disk).status();
     if !mounted.is_ok_and(|status| status.success()) {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "mounts"), "mounts are required");
-        println!("skipped: nothing can be mounted here");
+        skip("root", "cannot mount a file system");
         return None;
     }
     let disk = Unmount(disk);

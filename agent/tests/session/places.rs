@@ -4,6 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 
 use steading_agent::supervisor::Supervisor;
+use steading_capabilities::skip;
 use steading_pipeline::job::CacheSpec;
 
 use super::*;
@@ -296,7 +297,7 @@ async fn a_slot_that_cannot_be_cleared_is_replaced() {
     let report = farm.completed().await;
     let place = farm.until_marked().await;
     if place == "none" {
-        println!("skipped: this disk has no files that nobody may change");
+        skip("file-flags", "cannot make a file immutable");
         return farm.stop().await;
     }
     let _free = Free(PathBuf::from(place).join("stays"));
@@ -436,9 +437,7 @@ fn has_user_namespaces() -> bool {
     let tried = std::process::Command::new("unshare").args(["--user", "--mount", "true"]).status();
     let has = tried.is_ok_and(|status| status.success());
     if !has {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "namespaces"), "namespaces are required");
-        println!("skipped: a user may not make namespaces here");
+        skip("namespaces", "users cannot create namespaces");
     }
     has
 }
@@ -446,9 +445,7 @@ fn has_user_namespaces() -> bool {
 pub(super) fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "root"), "root is required");
-        println!("skipped: only root can run a job as another user, or mount");
+        skip("root", "only root can run a job as another user, or mount");
     }
     root
 }

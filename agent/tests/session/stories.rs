@@ -1,5 +1,7 @@
 //! What an agent does on its session, and when its session breaks.
 
+use steading_capabilities::skip;
+
 use super::*;
 
 #[tokio::test]
@@ -126,9 +128,7 @@ async fn a_second_agent_on_the_same_folder_is_refused() {
 #[tokio::test]
 async fn a_job_of_another_user_owns_its_workspace_and_nothing_of_the_agents() {
     if !nix::unistd::geteuid().is_root() {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "root"), "root is required");
-        println!("skipped: only root can run a job as another user");
+        skip("root", "only root can run a job as another user");
         return;
     }
     let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 61_000 }).await;

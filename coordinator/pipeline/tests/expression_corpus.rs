@@ -4,12 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value as Json;
+use steading_capabilities::skip;
 use steading_pipeline::expression::{Contexts, ExpressionError, Status, Value, World, evaluate};
 
 #[test]
 fn every_case_of_the_expression_corpus_has_its_kind_and_value() {
     let Some(folder) = corpora() else {
-        println!("skipped: STEADING_CORPORA is not set");
+        skip("corpora", "STEADING_CORPORA is not set");
         return;
     };
     let (mut passed, mut failures) = (0, Vec::new());

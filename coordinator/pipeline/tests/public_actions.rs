@@ -5,12 +5,13 @@
 use std::fs;
 use std::path::PathBuf;
 
+use steading_capabilities::skip;
 use steading_pipeline::action::{Runs, parse_action};
 
 #[test]
 fn every_public_action_is_read() {
     let Some(folder) = folder() else {
-        println!("skipped: STEADING_ACTIONS is not set");
+        skip("public-actions", "STEADING_ACTIONS is not set");
         return;
     };
     let (mut kinds, mut failures) = ([0, 0, 0], Vec::new());

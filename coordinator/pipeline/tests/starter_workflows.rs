@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use steading_capabilities::skip;
 use steading_pipeline::{Pipeline, Site, Submission, Verdict, parse, plan};
 
 const FOLDERS: &[&str] = &["automation", "ci", "code-scanning", "deployments", "pages"];
@@ -25,7 +26,7 @@ const PLACEHOLDERS: &[(&str, &str)] = &[
 #[test]
 fn nearly_every_starter_workflow_is_read_and_planned() {
     let Some(folder) = checkout() else {
-        println!("skipped: STEADING_STARTER_WORKFLOWS is not set");
+        skip("starter-workflows", "STEADING_STARTER_WORKFLOWS is not set");
         return;
     };
     let mut refused: BTreeMap<String, Vec<String>> = BTreeMap::new();

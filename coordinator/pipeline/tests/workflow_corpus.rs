@@ -6,6 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value as Json;
+use steading_capabilities::skip;
 use steading_pipeline::expression::{Contexts, Status, World, interpolate};
 use steading_pipeline::job::StepKind;
 use steading_pipeline::{Called, Job, Permissions, Pipeline, parse_with};
@@ -32,7 +33,7 @@ enum Outcome {
 #[test]
 fn every_workflow_of_the_corpus_is_read_as_its_authors_say() {
     let Some(folder) = corpora() else {
-        println!("skipped: STEADING_CORPORA is not set");
+        skip("corpora", "STEADING_CORPORA is not set");
         return;
     };
     let (mut passed, mut failures) = (0, Vec::new());

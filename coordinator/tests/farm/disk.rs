@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use steading_capabilities::skip;
 use steading_coordinator::{Config, ObjectStore};
 use steading_model::DigestFunction::Blake3;
 use steading_proto::v1::Conclusion::Success;
@@ -107,7 +108,7 @@ impl<'a> SmallDisk<'a> {
         match mounted {
             Ok(()) => Some(Self(dir)),
             Err(why) => {
-                eprintln!("skipped: no small disk can be mounted ({why}), which root may");
+                skip("root", format!("cannot mount a small disk: {why}"));
                 None
             }
         }

@@ -12,6 +12,8 @@ use std::time::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::containers::{Engine, IMAGE, engine};
 use crate::lost::ELSEWHERE;
 use crate::support::{Place, Said};
@@ -195,10 +197,13 @@ fn run_as_nobody(engine: &Engine, place: &Place, with: &str, steps: &str) {
     let mut stead = engine.run_with(place, with, steps);
     let socket = engine.host.trim_start_matches("unix://");
     if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: the test needs root, to run as somebody else");
+        return skip("root", "only root can run a command as another user");
     }
     if stead.get_program().to_str().is_some_and(is_hidden) || is_hidden(socket) {
-        return println!("skipped: nobody but root gets to the program, or to the engine");
+        return skip(
+            "open-checkout",
+            "other users cannot reach the binary or the container engine",
+        );
     }
     std::fs::set_permissions(place.path(), Permissions::from_mode(0o777)).unwrap();
     stead.uid(65_534).gid(std::fs::metadata(socket).unwrap().gid()).env("HOME", place.path());

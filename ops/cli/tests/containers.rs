@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::support::forge::Forge;
 use crate::support::{Place, Said, tool, wait_for};
 
@@ -381,7 +383,7 @@ console.log(execFileSync(process.execPath, ['-p', '40 + 2']).toString());
 fn steps_are_who_the_container_is() {
     let Some(engine) = engine() else { return };
     if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: only root gives files to others");
+        return skip("root", "only root can change the owner of a file");
     }
     let place = Place::empty();
     let with = format!("container: {{image: '{IMAGE}', options: --user app --group-add 999}}");

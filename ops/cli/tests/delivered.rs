@@ -3,6 +3,8 @@
 
 use std::process::{Command, Output};
 
+use steading_capabilities::skip;
+
 use crate::support::{Place, Said, tool};
 
 /// Asks the engine that CI started, if it has these images.
@@ -13,8 +15,9 @@ fn engine(images: &[&str]) -> Option<impl Fn(&[&str]) -> Output> {
     };
     for image in images {
         if !docker(&["image", "inspect", image]).status.success() {
-            println!(
-                "skipped: the image {image} is not here, ops/examples/images/images.sh brings it"
+            skip(
+                "example-images",
+                format!("the image {image} is missing; ops/examples/images/images.sh pulls it"),
             );
             return None;
         }

@@ -2,6 +2,8 @@
 
 use std::process::Stdio;
 
+use steading_capabilities::skip;
+
 use crate::checkout::{commit, git, pipeline, repository};
 use crate::farm::Farm;
 use crate::support::{Place, Said, kept_port, seen_by_jobs, wait_for};
@@ -101,7 +103,7 @@ fn a_repository_with_a_reftable_plays_the_same_events() {
     let mut clone = std::process::Command::new("git");
     clone.args(["clone", "-q", "--ref-format=reftable"]).args([origin.path(), place.path()]);
     if !clone.output().unwrap().status.success() {
-        return println!("skipped: this git knows no reftable");
+        return skip("git-reftable", "this version of Git has no reftable format");
     }
     let pushed = git(&place, &["rev-parse", "HEAD"]);
     git(&place, &["commit", "-q", "--allow-empty", "-m", "not pushed"]);

@@ -15,6 +15,8 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
+use steading_capabilities::skip;
+
 use crate::support::{Place, kept_port};
 
 /// The pages to test, in order. The second page continues in the repository that the first page
@@ -37,9 +39,7 @@ const END_OF_BLOCK: &str = "end of block, exit code";
 fn the_getting_started_pages_work_as_written() {
     let place = Place::empty();
     if !place.run(&["doctor"]).out.contains("found    isolation") {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|it| it == "namespaces"), "there is no sandbox");
-        return println!("skipped: the pages cache a step, which needs user namespaces");
+        return skip("namespaces", "the pages cache a step, which needs user namespaces");
     }
     // An agent that runs as root runs its jobs as other users, who need access to its directory.
     fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();

@@ -6,6 +6,8 @@ use std::process::{Command, Stdio};
 
 use nix::sys::signal::{SigSet, Signal};
 
+use steading_capabilities::skip;
+
 use crate::support::{Place, Said};
 
 #[test]
@@ -97,7 +99,7 @@ fn the_folders_that_are_kept_have_no_script_with_a_secret_in_it() {
 #[test]
 fn a_step_changes_the_machine_only_if_it_may() {
     if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: the test needs root, to run as somebody else");
+        return skip("root", "only root can run a command as another user");
     }
     // Where everybody gets to it.
     let place = Place::empty();
@@ -132,7 +134,7 @@ fn a_job_that_fills_the_disk_runs_once_and_says_so() {
     let mount = ["-t", "tmpfs", "-o", "size=256m", "none"];
     let mounted = Command::new("mount").args(mount).arg(&disk).status();
     if !mounted.is_ok_and(|status| status.success()) {
-        return println!("skipped: nothing can be mounted here");
+        return skip("root", "cannot mount a file system");
     }
     write(&place, "echo it begins; cat /dev/zero > big");
     let said = place.run(&["run", "p.yml", "--verbose", "--data-dir", "disk/state"]);
@@ -173,7 +175,10 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
     let job = "runs-on: ubuntu-latest\n    strategy: {matrix: {n: [1, 2, 3, 4]}}";
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"));
     if with_own_mounts().is_none() || !own.starts_with("/tmp") {
-        return println!("skipped: it wants a folder in /tmp, and jobs with a /tmp of their own");
+        return skip(
+            "namespaces",
+            "the test needs a directory in /tmp, and jobs with their own /tmp",
+        );
     }
     place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
 }
@@ -314,7 +319,7 @@ fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
 #[test]
 fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
     let Some(mut command) = with_own_mounts() else {
-        return println!("skipped: it wants mounts of its own");
+        return skip("namespaces", "cannot create a mount namespace");
     };
     let (place, beside) = (Place::empty(), crate::support::seen_by_jobs());
     let step = format!(
@@ -335,12 +340,12 @@ fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
 #[test]
 fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
     let Some(mut command) = with_own_mounts() else {
-        return println!("skipped: it wants mounts of its own");
+        return skip("namespaces", "cannot create a mount namespace");
     };
     let place = Place::empty();
     if [place.path(), env!("CARGO_BIN_EXE_stead").as_ref()].iter().any(|it| it.starts_with("/var"))
     {
-        return println!("skipped: it covers /var, where its files are");
+        return skip("open-checkout", "the test hides /var, which holds its files");
     }
     write(&place, "echo \"[$(ls /var/tmp/)]\"");
     let story = "mount -t tmpfs tmpfs /var && mkdir /var/real && touch /var/real/machines &&

@@ -6,6 +6,8 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::farm::Farm;
 use crate::support::{Place, Said, kept_port, wait_for};
 
@@ -52,7 +54,7 @@ fn jobs_that_name_one_port_take_turns_at_it() {
 fn a_job_that_waits_for_the_same_step_of_another_says_so() {
     let place = Place::empty();
     if !place.run(&["doctor"]).out.contains("found    isolation") {
-        return println!("skipped: without isolation each job executes its steps");
+        return skip("namespaces", "steps are not isolated, so every job runs them");
     }
     let step = "{run: sleep 600, x-steading: {cache: {inputs: [], outputs: []}}}";
     let job = format!(
@@ -121,7 +123,7 @@ fn the_toolchain_that_a_job_tells_rustup_of_is_its_own_also_in_cached_steps() {
     };
     let said = run();
     if said.to_string().contains("| no namespaces") {
-        return println!("skipped: jobs get no mounts of their own here");
+        return skip("namespaces", "jobs get no mount namespace");
     }
     said.ended(0);
     run().ended(0).said("2 cached");

@@ -8,6 +8,8 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::support::{Place, Said};
 
 #[test]
@@ -25,7 +27,7 @@ fn a_socket_that_one_may_not_use_is_not_tried_again() {
             command.uid(65_534).gid(65_534);
         }
         let Ok(output) = command.output() else {
-            return println!("skipped: root may use any socket, and nobody else the program");
+            return skip("open-checkout", "other users cannot run the binary");
         };
         let said = Said::of(output).ended(2).said("the coordinator's user and group");
         assert!(!said.err.contains("still trying"), "{said}");
@@ -49,7 +51,7 @@ fn what_one_may_not_read_of_a_source_is_named() {
     }
     set("volume/rows", 0);
     let Ok(file) = command.output() else {
-        return println!("skipped: root may read all, and nobody else may run the program");
+        return skip("open-checkout", "other users cannot run the binary");
     };
     set("volume", 0);
     let folder = command.output().unwrap();
@@ -319,7 +321,7 @@ fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
     for harm in ["renice -n 19 -p $PPID", "prlimit --pid $PPID --nofile=99:", "chrt -b -p 0 $PPID"]
     {
         if Command::new(&harm[..harm.find(' ').unwrap()]).arg("--version").output().is_err() {
-            println!("skipped: this machine cannot `{harm}`");
+            skip("util-linux", format!("cannot run `{harm}`"));
             continue;
         }
         let a = format!("a: {{runs-on: host, steps: [{{run: '{tell}'}}, {{run: '{harm}'}}]}}");

@@ -10,6 +10,8 @@ use std::time::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::containers::{WAIT, root};
 use crate::lost::coordinator;
 use crate::support::{Place, Said, registry, tool, wait_for};
@@ -175,7 +177,7 @@ fn a_container_has_the_memory_of_its_job() {
     let Some(farm) = Farm::new() else { return };
     let doctor = farm.place.run(&["doctor"]).out;
     if !doctor.contains("found    control groups  memory, CPU") {
-        return println!("skipped: there are no control groups here");
+        return skip("cgroup", "cgroups are not available");
     }
     farm.place.write("src/a", "");
     let jobs = "  a:

@@ -2,13 +2,15 @@
 
 use std::process::Command;
 
+use steading_capabilities::skip;
+
 use crate::support::forge::{Forge, check_order};
 use crate::support::{Place, Said};
 
 #[test]
 fn a_commit_is_built_once_promoted_and_gets_traffic() {
     if Forge::new().is_none() || Command::new("curl").arg("--version").output().is_err() {
-        println!("skipped: node or curl is missing");
+        skip("curl", "Node.js or curl is missing");
         return;
     }
     let place = Place::example("procureflow");

@@ -2,6 +2,8 @@
 
 use std::process::Stdio;
 
+use steading_capabilities::skip;
+
 use crate::support::forge::{Forge, check_order};
 use crate::support::{Place, wait_for};
 use nix::sys::signal::{Signal, kill};
@@ -463,7 +465,7 @@ jobs:
 #[test]
 fn a_step_in_python_hides_no_module_of_the_project() {
     if !std::path::Path::new("/usr/bin/python3").exists() {
-        return println!("skipped: the system has no Python");
+        return skip("python", "/usr/bin has no Python");
     }
     let place = Place::empty();
     place.write("src/script/__init__.py", "WHOSE = 'of the project'");

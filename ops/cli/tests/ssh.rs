@@ -3,6 +3,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use steading_capabilities::skip;
+
 use crate::checkout::{add_submodule, commit, git, pipeline, repository};
 use crate::support::{Place, Said, seen_by_jobs};
 
@@ -75,9 +77,7 @@ impl Server {
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-C", "deploy", "-f", "key"]);
         if !keygen.current_dir(&folder).status().is_ok_and(|it| it.success()) {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|it| it == "ssh"), "ssh-keygen makes no key");
-            println!("skipped: there is no OpenSSH");
+            skip("ssh", "OpenSSH is not installed");
             return None;
         }
         let ssh = folder.path().join("ssh");

@@ -1,5 +1,7 @@
 //! What every start of the program costs.
 
+use steading_capabilities::skip;
+
 /// aws-lc would measure the CPU's jitter before the first random number of each process.
 /// `.cargo/config.toml` leaves that out of the build, if cargo reads it: so the program is
 /// looked at, by the names in its symbol table.
@@ -8,7 +10,7 @@ fn no_start_measures_the_jitter_of_the_cpu() {
     let program = std::fs::read(env!("CARGO_BIN_EXE_stead")).unwrap();
     let has = |name: &[u8]| memmem(&program, name);
     if !has(b"RAND_bytes") {
-        println!("skipped: the program was stripped of its symbols");
+        skip("symbols", "the binary has no symbols");
         return;
     }
     assert!(

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use steading_capabilities::skip;
+
 use crate::support::forge::Forge;
 
 /// Where `node_modules` with `@actions/core` and `@actions/tool-cache` is.
@@ -39,9 +41,7 @@ core.setFailed('an end that fails the job');
 #[test]
 fn the_toolkit_finds_a_runner_as_it_knows_it() {
     let Some(toolkit) = std::env::var_os(TOOLKIT).map(PathBuf::from) else {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "toolkit"), "{TOOLKIT} names no folder");
-        println!("skipped: {TOOLKIT} names no folder with `@actions/core` in it");
+        skip("toolkit", format!("{TOOLKIT} is not set"));
         return;
     };
     let Some(forge) = Forge::new() else { return };

@@ -5,6 +5,8 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use steading_capabilities::skip;
+
 use crate::support::{Place, Said, wait_for};
 
 /// Each of the steps says `works`. Where one fits no cache, it is tried as a cached one once, and not
@@ -495,9 +497,7 @@ fn run_where_nothing_else_serves(place: &Place) -> Option<Said> {
     let said = Said::of(alone.output().unwrap());
     let is_refused = said.err.starts_with("unshare: ");
     if is_refused {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|it| it == "netns"), "{said}");
-        println!("skipped: {}", said.err.trim_end());
+        skip("netns", said.err.trim_end());
     }
     (!is_refused).then_some(said)
 }

@@ -13,7 +13,8 @@ use std::sync::{Mutex, PoisonError};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::Value;
 
-use crate::farm::skipped;
+use steading_capabilities::skip;
+
 use crate::small_disk::own_mounts;
 
 pub use story::{Story, Then, cached, pipeline, without_cache};
@@ -74,11 +75,11 @@ impl Machine {
     /// none where this one does not allow it, or lacks them, which is printed.
     pub fn new(stead: &str, parts: &[&str]) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
-            skipped("root", "only root can make a machine of mounts");
+            skip("root", "only root can make a machine of mounts");
             return None;
         }
         if let Err(why) = own_mounts() {
-            skipped("root", &why);
+            skip("root", why);
             return None;
         }
         let mut machine =
@@ -91,7 +92,7 @@ impl Machine {
         if !machine.shell(FURNISH, &[]).status.success()
             || parts.iter().any(|part| !machine.has(part))
         {
-            println!("skipped: this machine has not all of {parts:?} where it is looked for");
+            skip("machine-tools", format!("the machine lacks one of {parts:?}"));
             return None;
         }
         // Where every user gets to it.

@@ -15,8 +15,9 @@ mod tasks;
 use std::path::PathBuf;
 
 use serde_json::Value;
+pub(crate) use steading_capabilities::tool;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, skipped};
+use steading_protocol_tests::farm::holds_in_time;
 
 /// What `stead` prints, if it goes well.
 pub(crate) fn ok(farm: &Cluster, words: &[&str]) -> String {
@@ -65,15 +66,6 @@ fn ends(farm: &Cluster, count: usize) -> Vec<String> {
 fn replace_leader(farm: &mut Cluster, leader: usize) {
     farm.kill_9(leader);
     farm.start_coordinator(leader);
-}
-
-/// What a variable names; none, and why, where it is not set. `need`: what STEADING_REQUIRE calls it.
-pub(crate) fn tool(variable: &str, need: &str) -> Option<PathBuf> {
-    let found = std::env::var_os(variable).map(PathBuf::from);
-    if found.is_none() {
-        skipped(need, &format!("{variable} names nothing"));
-    }
-    found
 }
 
 /// A copy of the first node on PATH, at a place of a runner's.

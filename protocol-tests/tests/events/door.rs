@@ -2,6 +2,8 @@
 
 use hyper::Response;
 
+use steading_capabilities::skip;
+
 use super::front::fetch;
 use super::hub::Hub;
 use super::{Site, workflow};
@@ -165,7 +167,7 @@ fn beyond_loopback_the_page_wants_a_certificate_and_then_its_cookie_is_the_hosts
         link.trim(),
     ]);
     let Ok(out) = curl.output() else {
-        return steading_protocol_tests::farm::skipped("curl", "there is no curl");
+        return skip("curl", "there is no curl");
     };
     let said = String::from_utf8_lossy(&out.stdout);
     assert!(said.contains("set-cookie: __Host-steading=") && said.contains("; Secure"), "{out:?}");

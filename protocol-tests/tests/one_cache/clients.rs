@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
+use steading_protocol_tests::farm::{Farm, Process, wait_for};
 use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -159,7 +160,7 @@ enum Way {
 fn builds_whatever_the_cache_does(tool: &str, program: &str) {
     let folders = std::env::var("STEADING_CLIENTS").unwrap_or_default();
     if !folders.split(':').any(|it| !it.is_empty() && PathBuf::from(it).join(program).exists()) {
-        return skipped(&format!("client-{tool}"), &format!("no `{program}` in STEADING_CLIENTS"));
+        return skip(&format!("client-{tool}"), format!("no `{program}` in STEADING_CLIENTS"));
     }
     let farm = Farm::new(STEAD);
     let _coordinator = farm.coordinator();

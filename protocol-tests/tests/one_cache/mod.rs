@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::skipped;
 
 /// What `stead submit --wait` sums up; the run has to end well.
 fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
@@ -27,7 +27,7 @@ pub(crate) fn isolates() -> bool {
     let words = "--user --map-root-user --mount --pid --net --fork true".split(' ');
     let isolates = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());
     if !isolates {
-        skipped("namespaces", "steps are not isolated here, and no result is kept");
+        skip("namespaces", "steps are not isolated here, and no result is kept");
     }
     isolates
 }
@@ -35,7 +35,7 @@ pub(crate) fn isolates() -> bool {
 fn has(program: &str) -> bool {
     let has = Command::new(program).arg("--version").output().is_ok();
     if !has {
-        skipped(program, &format!("there is no `{program}`"));
+        skip(program, format!("there is no `{program}`"));
     }
     has
 }

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::{Value, json};
+use steading_capabilities::skip;
 use steading_coordinator::PoolsSetting;
-use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
+use steading_protocol_tests::farm::{Farm, Process, wait_for};
 use steading_protocol_tests::ports::{kept_port, own_address};
 
 const PROGRAMS: [&str; 5] =
@@ -28,7 +29,7 @@ impl ControlPlane {
         let has_all = |folder: &PathBuf| PROGRAMS.iter().all(|name| folder.join(name).is_file());
         let Some(programs) = std::env::split_paths(&folders.unwrap_or_default()).find(has_all)
         else {
-            skipped("kubernetes", &format!("no folder has {}", PROGRAMS.join(", ")));
+            skip("kubernetes", format!("no folder has {}", PROGRAMS.join(", ")));
             return None;
         };
         let host = own_address();

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use nix::sys::signal::Signal;
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Process, skipped, wait_for, wait_for_lines};
+use steading_protocol_tests::farm::{Process, wait_for, wait_for_lines};
 
 use super::control_plane::{files, manifests};
 use crate::STEAD;
@@ -116,11 +117,11 @@ fn in_a_user_namespace(farm: &Cluster) -> Option<Process> {
     let unshare = ["--user", "--mount"];
     let can = std::process::Command::new("unshare").args(unshare).arg("true").status();
     if !nix::unistd::geteuid().is_root() {
-        skipped("root", "only root gives a namespace so many users");
+        skip("root", "only root gives a namespace so many users");
         return None;
     }
     if !can.is_ok_and(|status| status.success()) {
-        skipped("namespaces", "there are no user namespaces");
+        skip("namespaces", "there are no user namespaces");
         return None;
     }
     let script = format!(

@@ -8,7 +8,8 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
-use steading_protocol_tests::farm::{skipped, wait_for};
+use steading_capabilities::skip;
+use steading_protocol_tests::farm::wait_for;
 
 use super::cloud::Cloud;
 use super::{BUILD, DEPLOY, Shop, program, said, well};
@@ -83,7 +84,7 @@ fn a_file_is_verified_by_others_and_refused_with_a_changed_byte_or_another_key()
     ));
     match std::env::var_os("STEADING_INTOTO") {
         Some(_) => judges.push(("python3".into(), "verify.py KEY ENVELOPE FILE")),
-        None => skipped("in-toto", "STEADING_INTOTO is not set"),
+        None => skip("in-toto", "STEADING_INTOTO is not set"),
     }
     let (envelope, file) = ("got/shop.intoto.jsonl", "got/shop/version");
     for (program, words) in judges {

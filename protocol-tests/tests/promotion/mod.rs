@@ -14,8 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
+use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, skipped, within_budget};
+use steading_protocol_tests::farm::{holds_in_time, within_budget};
 
 use crate::STEAD;
 
@@ -186,9 +187,7 @@ fn program(variable: &str, name: &str) -> Option<PathBuf> {
             .find(|it| it.is_file())
     };
     let found = std::env::var_os(variable).map(PathBuf::from).or_else(on_path);
-    found
-        .is_none()
-        .then(|| skipped(name, &format!("there is no {name}, and {variable} names none")));
+    found.is_none().then(|| skip(name, format!("there is no {name}, and {variable} names none")));
     found
 }
 

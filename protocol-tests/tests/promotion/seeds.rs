@@ -5,7 +5,8 @@
 use std::process::Command;
 
 use serde_json::Value;
-use steading_protocol_tests::farm::skipped;
+
+use steading_capabilities::skip;
 
 use super::cloud::Cloud;
 use super::{Shop, example, said, well};
@@ -22,7 +23,7 @@ const SEEDS: [(&str, &str, usize); 5] = [
 #[test]
 fn all_five_go_from_a_commit_to_production_on_one_farm() {
     let Ok(asked) = std::env::var("STEADING_SEEDS") else {
-        return skipped("seeds", "STEADING_SEEDS is not set");
+        return skip("seeds", "STEADING_SEEDS is not set");
     };
     let shop = Shop::start(3, 0);
     let cloud = Cloud::start(&shop).unwrap();

@@ -1,6 +1,7 @@
 //! What a job leaves, or still does, is not there for the next one, nor for what is kept.
 
-use steading_protocol_tests::farm::{Farm, skipped};
+use steading_capabilities::skip;
+use steading_protocol_tests::farm::Farm;
 use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline, program};
 
 use super::as_a_user;
@@ -11,7 +12,7 @@ use crate::STEAD;
 #[test]
 fn what_a_job_left_outside_of_its_folders() {
     if !nix::unistd::geteuid().is_root() {
-        return skipped("root", "only an agent that is root gives a slot a user of its own");
+        return skip("root", "only an agent that is root gives a slot a user of its own");
     }
     let farm = Farm::new(&program(STEAD).display().to_string());
     let _coordinator = farm.coordinator();

@@ -15,6 +15,7 @@ mod tools;
 mod trees;
 mod variables;
 
+use steading_capabilities::skip;
 use steading_protocol_tests::machine::{Machine, Story, Then, cached};
 
 use crate::STEAD;
@@ -32,7 +33,7 @@ fn check(before: &str, script: &str, between: &str, then: Then) {
 fn as_a_user(machine: &Machine) -> Option<String> {
     let user = "setpriv --reuid 4711 --regid 4711 --groups 4711,4712";
     if machine.sh(&format!("{user} unshare --user --mount true || echo no")) == "no\n" {
-        println!("skipped: users cannot make namespaces here");
+        skip("namespaces", "users cannot create namespaces");
         return None;
     }
     Some(format!(

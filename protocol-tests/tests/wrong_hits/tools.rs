@@ -1,5 +1,6 @@
 //! What a step sees of the machine, and its key must cover.
 
+use steading_capabilities::skip;
 use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
 
 use super::{as_a_user, check};
@@ -122,7 +123,7 @@ fn an_attribute_of_a_tools_file() {
         format!("python3 -c \"{}\"", set.replace("VALUE", value))
     };
     if !machine.sh(&format!("echo x > /opt/data; {} 2>&1 || echo no", set("one"))).is_empty() {
-        println!("skipped: temporary files have no attributes here");
+        skip("xattr", "the file system has no extended attributes");
         return;
     }
     machine.tell(&Story {

@@ -3,6 +3,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use steading_capabilities::skip;
 use tempfile::TempDir;
 
 use super::*;
@@ -243,7 +244,7 @@ fn only_what_changed_is_read_again() {
 fn where_changes_need_not_show_in_times_all_is_read_again() {
     // A write through a memory map leaves the times of a file in memory as they were.
     let Ok(dir) = TempDir::new_in("/dev/shm") else {
-        println!("skipped: there is no /dev/shm to write into");
+        skip("shm", "/dev/shm is not writable");
         return;
     };
     let mut source = Tree::at(dir);

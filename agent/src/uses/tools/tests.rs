@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
+use steading_capabilities::skip;
+
 use super::*;
 
 #[test]
@@ -99,7 +101,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
 #[test]
 fn the_machines_own_tools_stay_its_own() {
     if !nix::unistd::geteuid().is_root() {
-        println!("skipped: only root gives files away");
+        skip("root", "only root can change the owner of a file");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -122,7 +124,7 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
     let at = Where { path: "/usr/bin".to_owned(), home: None, pyenv: None };
     let found = find("setup-python", &[], &at);
     let Some(Tool { version, .. }) = found.first() else {
-        println!("skipped: /usr/bin has no Python");
+        skip("python", "/usr/bin has no Python");
         return;
     };
     let dir = tempfile::tempdir().unwrap();

@@ -4,6 +4,8 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use steading_capabilities::skip;
+
 use super::{Place, Said};
 
 /// Stands for node, where actions are shell scripts, so that no machine lacks anything.
@@ -23,9 +25,7 @@ impl Forge {
             version.trim().strip_prefix('v')?.split('.').next()?.parse::<u32>().ok()
         });
         if release.is_none_or(|release| release < 20) {
-            let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-            assert!(!required.split(',').any(|name| name == "node"), "node is required");
-            println!("skipped: no node from release 20 on");
+            skip("node", "Node.js 20 or later is not installed");
             return None;
         }
         Some(Self { place: Place::empty() })

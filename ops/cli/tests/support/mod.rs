@@ -2,6 +2,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
+pub use steading_capabilities::tool;
 pub mod forge;
 pub mod registry;
 
@@ -144,18 +145,6 @@ pub fn kept_port() -> u16 {
     socket.set_reuseaddr(true).unwrap();
     socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
     Box::leak(Box::new(socket)).local_addr().unwrap().port()
-}
-
-/// Where a tool is that CI has installed; none, and the reason on stdout, where `variable` is not
-/// set. `need`: what STEADING_REQUIRE calls it.
-pub fn tool(variable: &str, need: &str) -> Option<PathBuf> {
-    let found = std::env::var_os(variable).map(PathBuf::from);
-    if found.is_none() {
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == need), "{variable} names nothing");
-        println!("skipped: {variable} names nothing");
-    }
-    found
 }
 
 /// Waits until each of the texts is a line of stdout, does something, and waits for the end.

@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use steading_capabilities::skip;
 use tempfile::TempDir;
 
 use super::super::{Files, History, Source, snapshot_with};
@@ -212,7 +213,7 @@ fn settings_and_hooks_of_a_person_stay_with_them() {
 #[test]
 fn somebody_else_s_repository_is_a_source_unless_it_names_programs() {
     if !nix::unistd::geteuid().is_root() {
-        println!("skipped: only root gives files away");
+        skip("root", "only root can change the owner of a file");
         return;
     }
     let person = Person::new();
@@ -270,7 +271,9 @@ fn repositories_of_every_kind_are_sources() {
 
 #[test]
 fn neither_another_file_system_nor_a_limit_of_packs_is_in_the_way() {
-    let Ok(elsewhere) = TempDir::new_in("/dev/shm") else { return println!("skipped: no shm") };
+    let Ok(elsewhere) = TempDir::new_in("/dev/shm") else {
+        return skip("shm", "/dev/shm is not writable");
+    };
     let person = Person { source: elsewhere.path().to_owned(), ..Person::new() };
     person.git(&["init", "-q", "-b", "main"]);
     person.git(&["config", "pack.packSizeLimit", "1m"]);

@@ -3,6 +3,8 @@
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::atomic::AtomicUsize;
 
+use steading_capabilities::skip;
+
 use super::*;
 use crate::held_tree;
 use crate::tree::{Entry, FileEntry, Folder, Materialize, materialize, save};
@@ -213,9 +215,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|status| status.success()) {
             return Some(Self(dir));
         }
-        let required = std::env::var("STEADING_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "mounts"), "mounts are required");
-        println!("skipped: nothing can be mounted here");
+        skip("root", "cannot mount a file system");
         None
     }
 }
