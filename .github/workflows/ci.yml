@@ -7,51 +7,19 @@ on:
 permissions:
   contents: read
 
-env:
-  CARGO_TERM_COLOR: never
-  # One target directory for all jobs of a machine: a job that finds what another has
-  # compiled does not compile it again. Where every job has its own machine it changes nothing.
-  CARGO_TARGET_DIR: /tmp/steading-ci-target
-
 jobs:
-  format:
+  ci:
     runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The tests create namespaces, cgroups and containers.
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged
     steps:
-      - uses: actions/checkout@v4
-      - run: cargo fmt --all --check
-
-  clippy:
-    runs-on: ubuntu-latest
-    steps:
-      - uses: actions/checkout@v4
-      - run: cargo clippy --workspace --all-targets -- -D warnings
-
-  test:
-    needs: format
-    runs-on: ubuntu-latest
-    strategy:
-      fail-fast: false
-      matrix:
-        crate:
-          - steading-base
-          - steading-model
-          - steading-core
-          - steading-pipeline
-          - steading-proto
-          - steading-cas
-          - steading-coordinator
-          - steading-agent
-          - stead
-          - steading-protocol-tests
-    steps:
-      - uses: actions/checkout@v4
-      - name: Test ${{ matrix.crate }}
-        run: cargo test --package ${{ matrix.crate }}
-
-  build:
-    needs: [clippy, test]
-    runs-on: ubuntu-latest
-    steps:
-      - uses: actions/checkout@v4
-      - run: cargo build --package stead
-      - run: $CARGO_TARGET_DIR/debug/stead --version
+      - uses: actions/checkout@v6
+      - uses: actions/setup-node@v6
+        with: {node-version: 26}
+      - uses: mamba-org/setup-micromamba@v2
+      - run: apt-get update && apt-get install --yes iproute2 python3-pip
+      - run: rustup component add clippy rustfmt
+      - run: .ci/run

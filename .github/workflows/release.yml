@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
-      - run: cargo build --profile dist --locked --package stead --features buckets
+      - run: cargo build --profile dist --locked --package stead
 
       # The same commit gives the same archive, if the program is the same.
       - name: Pack

@@ -44,7 +44,7 @@ struct Arguments {
     /// `act`, to compare `trivial` and `containers` with.
     #[arg(long)]
     act: Option<PathBuf>,
-    /// For `bucket`: `http://HOST:PORT/BUCKET` of an S3 server. The `stead` has the feature `buckets`.
+    /// For `bucket`: `http://HOST:PORT/BUCKET` of an S3 server.
     #[arg(long, default_value = "http://127.0.0.1:9000/bench")]
     bucket: String,
     /// Other REAPI caches to compare `lookups` with, each `NAME=http://HOST:PORT`.

@@ -1,5 +1,6 @@
 //! `stead coordinator`, `stead agent` and `stead submit` as processes of their own.
 
+mod bucket;
 mod capacity;
 
 use std::io::{BufRead as _, BufReader};

@@ -158,16 +158,9 @@ impl Origin {
     ///
     /// # Errors
     ///
-    /// [`OriginError::Setting`] where it cannot be used, or where this program was built
-    /// without buckets.
+    /// [`OriginError::Setting`] if the URL or the credential settings are invalid.
     pub fn bucket(url: &str, prefix: &str) -> Result<Self, OriginError> {
         let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
-        // Not `#[cfg]`: so every build compiles all that is ours.
-        if !cfg!(feature = "buckets") {
-            let why = "this binary was built without buckets; use a directory, or rebuild with \
-                       the `buckets` feature";
-            return Err(unusable(why.to_owned()));
-        }
         let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
         let (objects, path) = object_store::parse_url_opts(&parsed, of_clouds(std::env::vars_os()))
             .map_err(|error| unusable(in_one_line(&Cause(error))))?;

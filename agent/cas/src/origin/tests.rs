@@ -407,13 +407,14 @@ struct Places {
     bucket: Option<(String, String)>,
 }
 
-/// A directory and a bucket in memory; and the bucket that STEADING_TEST_BUCKET names, if it
-/// does and the program can speak to one. Who we are there comes from the environment.
+/// A directory, a bucket in memory, and the real bucket in `STEADING_TEST_BUCKET`. The credentials
+/// for the real bucket come from the environment.
 fn both_kinds() -> Vec<Places> {
     let objects = Some(Arc::new(InMemory::new()));
     let mut places =
         vec![Places::directory(), Places { name: "memory", objects, ..Places::directory() }];
-    if let (true, Ok(url)) = (cfg!(feature = "buckets"), std::env::var("STEADING_TEST_BUCKET")) {
+    if let Some(url) = steading_capabilities::tool("STEADING_TEST_BUCKET", "s3") {
+        let url = url.display().to_string();
         let directory = Places::directory();
         let prefix = directory.dir.path().file_name().unwrap().to_string_lossy().into_owned();
         places.push(Places { name: "bucket", bucket: Some((url, prefix)), ..directory });
